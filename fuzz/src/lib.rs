@@ -467,3 +467,19 @@ pub fn chunk_file(data: &[u8]) -> bool {
     let read = head.select(&[], i64::MIN, i64::MAX).is_ok();
     read && recovered.in_files > 0
 }
+
+/// The bytes as they come to the load balancer by HTTP/1.1, from a client or from an instance. How they are
+/// cut into pieces changes nothing, and what it writes of them it reads as the same.
+pub fn http1(data: &[u8]) -> bool {
+    let piece = data.len() % 7 + 1;
+    let again = |are_responses| {
+        let written = synod_proxy::read_and_write(data, usize::MAX, are_responses);
+        assert_eq!(synod_proxy::read_and_write(data, piece, are_responses), written);
+        // A head may grow past its limit by a space in each line.
+        if written.len() < 60 << 10 {
+            assert_eq!(synod_proxy::read_and_write(&written, piece, are_responses), written);
+        }
+        !written.is_empty()
+    };
+    again(false) | again(true)
+}

@@ -5,8 +5,9 @@
 //! told in the header `X-Request-Id`.
 
 use crate::directory::Directory;
+use crate::fields::{Fields, Name};
 use crate::page::standing;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use http::{Method, StatusCode};
 use serde_json::{Value, json};
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, RandomState};
@@ -14,7 +15,6 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// Longest id that a client may choose, and the most that is kept of a host or path, bytes.
 const TEXT_MAX: usize = 128;
 /// Requests that are kept: the latest, and the latest in trouble.
@@ -59,7 +59,8 @@ pub(crate) struct OpenAccount<'a> {
 impl OpenAccount<'_> {
     fn take(&mut self) -> Account {
         self.answered = true;
-        std::mem::replace(&mut self.account, Account::new(String::new(), &Method::GET, None, ""))
+        let empty = Account::at(self.account.begun);
+        std::mem::replace(&mut self.account, empty)
     }
 
     /// Its answer has begun; gives how long that took.
@@ -87,7 +88,7 @@ impl Drop for OpenAccount<'_> {
 pub(crate) struct Account {
     /// Tells it from all others.
     pub number: u64,
-    id: String,
+    pub id: String,
     begun: Instant,
     method: Method,
     host: String,
@@ -108,13 +109,18 @@ fn short(text: &str) -> String {
 impl Account {
     /// Of a request that comes in.
     pub fn new(id: String, method: &Method, host: Option<&str>, path: &str) -> Account {
+        let (method, host, path) = (method.clone(), short(host.unwrap_or_default()), short(path));
+        Account { id, method, host, path, ..Account::at(Instant::now()) }
+    }
+
+    fn at(begun: Instant) -> Account {
         Account {
             number: 0,
-            id,
-            begun: Instant::now(),
-            method: method.clone(),
-            host: short(host.unwrap_or_default()),
-            path: short(path),
+            id: String::new(),
+            begun,
+            method: Method::GET,
+            host: String::new(),
+            path: String::new(),
             service: String::new(),
             attempts: Vec::new(),
             refused: String::new(),
@@ -174,19 +180,17 @@ pub(crate) struct Accounts {
 
 impl Accounts {
     /// The id of a request: its client's, if it is plain and short, or a new one.
-    pub fn id(&self, headers: &mut HeaderMap) -> String {
+    pub fn id(&self, fields: &mut Fields) -> String {
         let plain = |id: &&str| {
             (1..=TEXT_MAX).contains(&id.len()) && id.bytes().all(|b| b.is_ascii_graphic())
         };
-        let given = headers.get(&REQUEST_ID).and_then(|id| id.to_str().ok()).filter(plain);
-        if let Some(given) = given {
+        if let Some(given) = fields.text(Name::RequestId).filter(plain) {
             return given.to_owned();
         }
-        let id = format!("{:016x}", self.seed.hash_one(self.count.fetch_add(1, Relaxed)));
-        // Hexadecimal digits: it is one.
-        if let Ok(value) = HeaderValue::from_str(&id) {
-            headers.insert(REQUEST_ID, value);
-        }
+        let number = self.seed.hash_one(self.count.fetch_add(1, Relaxed));
+        let digit = |at: u32| char::from(b"0123456789abcdef"[(number >> (4 * at)) as usize & 15]);
+        let id: String = (0..16).map(digit).collect();
+        fields.set(Name::RequestId, &id);
         id
     }
 
@@ -245,10 +249,9 @@ mod tests {
     fn a_request_has_an_id() {
         let all = Accounts::default();
         let id = |given: Option<&'static str>| {
-            let mut headers = HeaderMap::new();
-            headers.extend(given.map(|given| (REQUEST_ID, HeaderValue::from_static(given))));
-            let id = all.id(&mut headers);
-            assert_eq!(headers.get(REQUEST_ID).and_then(|id| id.to_str().ok()), Some(&id[..]));
+            let mut fields = Fields::of(given.map(|given| ("x-request-id", given)).as_slice());
+            let id = all.id(&mut fields);
+            assert_eq!(fields.written(), format!("x-request-id: {id}\r\n"));
             id
         };
         assert_eq!(id(Some("my-own/7")), "my-own/7");

@@ -2,12 +2,11 @@
 
 use crate::metrics::Front;
 use crate::settings::{Clock, Times, whole_ms};
-use http::HeaderValue;
 use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use synod_base::Tick;
@@ -17,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// What is known of a connection.
 pub(crate) struct ClientSide {
     /// Its address, as instances are told.
-    pub name: HeaderValue,
+    pub name: String,
     clock: Clock,
     /// It has many requests at once, and signs of life of its own.
     http2: bool,
@@ -31,14 +30,14 @@ pub(crate) struct ClientSide {
     moved: AtomicU64,
     /// When the head began that is being read; 0: none is.
     head: AtomicU64,
+    /// It is to end as soon as no request is open.
+    closing: AtomicBool,
 }
 
 impl ClientSide {
     pub fn new(address: IpAddr, http2: bool, secure: bool, clock: Clock) -> Arc<ClientSide> {
-        let name = address.to_canonical().to_string();
         Arc::new(ClientSide {
-            // Digits, dots and colons: it is one.
-            name: HeaderValue::from_str(&name).unwrap_or(HeaderValue::from_static("")),
+            name: address.to_canonical().to_string(),
             scheme: if secure { "https" } else { "http" },
             clock,
             http2,
@@ -46,7 +45,17 @@ impl ClientSide {
             waiting: AtomicU32::new(0),
             moved: AtomicU64::new(clock.now().0),
             head: AtomicU64::new(0),
+            closing: AtomicBool::new(false),
         })
+    }
+
+    /// Whoever serves it sees that when it is polled next.
+    pub fn close(&self) {
+        self.closing.store(true, Relaxed);
+    }
+
+    pub fn is_closing(&self) -> bool {
+        self.closing.load(Relaxed)
     }
 
     /// How long it may go on standing still; `None`: its time is over.
@@ -59,9 +68,7 @@ impl ClientSide {
         let left = whole_ms(limit).saturating_sub(self.clock.now().since(Tick(since)));
         Some(Duration::from_millis(left)).filter(|left| !left.is_zero())
     }
-}
 
-impl ClientSide {
     /// What the policy `hash` goes by, if nothing else is known.
     pub fn key(&self) -> u64 {
         synod_base::hash64(&[self.name.as_bytes()])
@@ -91,6 +98,13 @@ impl Busy {
         client.waiting.fetch_add(1, Relaxed);
         client.head.store(0, Relaxed);
         Busy { client: client.clone(), waits: true }
+    }
+
+    /// One that has its answer, and whose client still sends.
+    pub fn answered_already(client: &Arc<ClientSide>) -> Busy {
+        let mut busy = Busy::new(client);
+        busy.answered();
+        busy
     }
 
     /// From now on the answer has to move.

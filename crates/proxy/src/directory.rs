@@ -8,7 +8,6 @@ use crate::route::{Route, route, without_port};
 use crate::rules::{ROUTES, Rules};
 use crate::service::Service;
 use crate::settings::{Clock, Settings};
-use http::HeaderValue;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -46,6 +45,8 @@ pub struct Directory {
     pub(crate) front: Arc<Front>,
     pub(crate) accounts: Accounts,
     services: RwLock<Arc<Services>>,
+    /// The names with capitals among these, by what they are without: hosts have no case.
+    capitalized: RwLock<BTreeMap<String, String>>,
     rules: RwLock<Arc<Rules>>,
     /// Counts the tables.
     changed: watch::Sender<u64>,
@@ -56,7 +57,7 @@ pub struct Directory {
     /// Where those are that are registered by a host's name.
     pub(crate) hosts: Hosts,
     /// What this proxy leaves on requests, to know them again.
-    pub(crate) mark: HeaderValue,
+    pub(crate) mark: String,
 }
 
 /// When the cluster answered.
@@ -82,8 +83,7 @@ impl Directory {
     pub fn new(settings: Settings) -> Arc<Directory> {
         let mark = format!("synod-{:016x}", RandomState::new().hash_one(first_index()));
         Arc::new(Directory {
-            // Letters and digits: it is one.
-            mark: HeaderValue::from_str(&mark).unwrap_or(HeaderValue::from_static("synod")),
+            mark,
             heard: Mutex::new(Heard { last: Instant::now(), back: None }),
             latest: Mutex::default(),
             hosts: Hosts::default(),
@@ -92,6 +92,7 @@ impl Directory {
             front: Arc::default(),
             accounts: Accounts::default(),
             services: RwLock::default(),
+            capitalized: RwLock::default(),
             rules: RwLock::default(),
             changed: watch::Sender::new(first_index()),
             registry: Mutex::new(Registry::Unknown("the cluster was not heard of yet".into())),
@@ -215,6 +216,9 @@ impl Directory {
             service.set(Vec::new());
             tracing::info!(target: "synod::proxy", service = name, "a service has no instance left");
         }
+        let names = services.keys().map(|name| (name.to_ascii_lowercase(), name.clone()));
+        *self.capitalized.write().unwrap_or_else(PoisonError::into_inner) =
+            names.filter(|(small, name)| small != name).collect();
         *self.services.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(services);
         let was = std::mem::replace(&mut *self.registry(), Registry::Followed);
         if !matches!(was, Registry::Followed) {
@@ -318,6 +322,16 @@ impl Directory {
         self.rules.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    fn route(
+        &self,
+        services: &Services,
+        host: Option<&str>,
+        path: &str,
+    ) -> Result<Route, Option<String>> {
+        let capitalized = self.capitalized.read().unwrap_or_else(PoisonError::into_inner);
+        route(host, path, |name| services.contains_key(name), &capitalized)
+    }
+
     /// Why such a request goes where it does now, in words.
     pub(crate) fn reason(&self, host: &str, path: &str) -> String {
         if self.settings.service.is_some() {
@@ -326,8 +340,7 @@ impl Directory {
         if let Some((place, _)) = self.rules().find(without_port(host), path) {
             return format!("by the route {place}");
         }
-        let services = self.services();
-        match route(Some(host), path, |name| services.contains_key(name)) {
+        match self.route(&self.services(), Some(host), path) {
             Ok(Route { prefix: 0, .. }) => "by its host".into(),
             Ok(_) => "by the beginning of its path".into(),
             Err(_) => "by what was known then".into(),
@@ -345,7 +358,7 @@ impl Directory {
             Some(name) => Ok(Route { service: name.clone(), prefix: 0 }),
             None => {
                 let set = self.rules().find(without_port(host.unwrap_or_default()), path);
-                let named = || route(host, path, |name| services.contains_key(name));
+                let named = || self.route(&services, host, path);
                 set.map_or_else(named, |(_, route)| Ok(route))
             }
         };

@@ -10,8 +10,8 @@ use hyper::body::{Bytes, Incoming};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// What Consul calls a place; there is one.
-const PLACE: &str = "synod";
+/// What stands for Consul's agent and its leader.
+const AGENT: &str = "synod";
 /// How long a question for news waits if it does not say, and at most.
 const WAIT: Duration = Duration::from_secs(300);
 const WAIT_MAX: Duration = Duration::from_secs(600);
@@ -30,6 +30,9 @@ struct Asked {
     passing: bool,
     tags: Vec<String>,
     filter: bool,
+    datacenter: Option<String>,
+    /// Only instances on nodes with some metadata are wanted, and nodes have none here.
+    node_meta: bool,
 }
 
 impl Asked {
@@ -49,7 +52,9 @@ impl Asked {
                 }
                 "passing" => asked.passing = value != "false" && value != "0",
                 "tag" => asked.tags.push(value.into_owned()),
-                "filter" => asked.filter = true,
+                "filter" => asked.filter = !value.is_empty(),
+                "dc" | "datacenter" if !value.is_empty() => asked.datacenter = Some(value.into()),
+                "node-meta" => asked.node_meta = true,
                 _ => {}
             }
         }
@@ -98,6 +103,12 @@ pub(crate) async fn answer(
             "filter expressions are not built; there is `tag`",
         );
     }
+    let place = directory.settings.datacenter();
+    if asked.datacenter.as_ref().is_some_and(|asked| !directory.settings.is_here(asked)) {
+        // Consul's status and its first words, which clients look for.
+        let why = format!("No path to datacenter: this is {place}, and `--datacenter` renames it");
+        return words(StatusCode::INTERNAL_SERVER_ERROR, &why);
+    }
     wait(directory, &asked).await;
     let index = directory.index();
     let path = request.uri().path().trim_end_matches('/');
@@ -106,13 +117,14 @@ pub(crate) async fn answer(
     let below = |prefix: &str| path.strip_prefix(prefix).is_some_and(|rest| !rest.contains('/'));
     let told = match path {
         "/v1/agent/self" => {
-            json!({"Config": {"Datacenter": PLACE, "NodeName": PLACE, "Server": true}})
+            json!({"Config": {"Datacenter": place, "NodeName": AGENT, "Server": true}})
         }
-        "/v1/catalog/datacenters" => json!([PLACE]),
-        "/v1/status/leader" => json!(PLACE),
+        "/v1/catalog/datacenters" => json!([place]),
+        "/v1/status/leader" => json!(AGENT),
         _ if !directory.is_known() => {
             return words(StatusCode::SERVICE_UNAVAILABLE, "the services are not known yet");
         }
+        "/v1/catalog/services" if asked.node_meta => json!({}),
         "/v1/catalog/services" => catalog(directory),
         "/sd" => targets(directory, None),
         _ if below("/sd/") => targets(directory, Some(&name)),
@@ -120,7 +132,7 @@ pub(crate) async fn answer(
             json!(
                 chosen(directory, &name, &asked)
                     .iter()
-                    .map(|l| in_catalog(l, index))
+                    .map(|l| in_catalog(l, place, index))
                     .collect::<Vec<_>>()
             )
         }
@@ -128,7 +140,7 @@ pub(crate) async fn answer(
             json!(
                 chosen(directory, &name, &asked)
                     .iter()
-                    .map(|l| in_health(l, index))
+                    .map(|l| in_health(l, place, index))
                     .collect::<Vec<_>>()
             )
         }
@@ -161,8 +173,8 @@ async fn wait(directory: &Directory, asked: &Asked) {
 /// The instances of a service that were asked for.
 fn chosen(directory: &Directory, service: &str, asked: &Asked) -> Vec<Listed> {
     let mut all = directory.listed(service).unwrap_or_default();
-    let has = |l: &Listed, tag: &String| l.tags().any(|own| own == tag);
-    all.retain(|l| (l.offered || !asked.passing) && asked.tags.iter().all(|tag| has(l, tag)));
+    let is_tagged = |l: &Listed| asked.tags.iter().all(|tag| l.has_tag(tag));
+    all.retain(|l| (l.offered || !asked.passing) && is_tagged(l) && !asked.node_meta);
     all
 }
 
@@ -186,9 +198,9 @@ fn id(l: &Listed) -> String {
     }
 }
 
-fn in_catalog(l: &Listed, index: u64) -> Value {
+fn in_catalog(l: &Listed, place: &str, index: u64) -> Value {
     json!({
-        "ID": "", "Node": l.host, "Address": l.host, "Datacenter": PLACE,
+        "ID": "", "Node": l.host, "Address": l.host, "Datacenter": place,
         "TaggedAddresses": {}, "NodeMeta": {},
         "ServiceID": id(l), "ServiceName": l.instance.service, "ServiceTags": tags(l),
         "ServiceAddress": l.host, "ServicePort": l.port, "ServiceMeta": meta(l),
@@ -196,7 +208,7 @@ fn in_catalog(l: &Listed, index: u64) -> Value {
     })
 }
 
-fn in_health(l: &Listed, index: u64) -> Value {
+fn in_health(l: &Listed, place: &str, index: u64) -> Value {
     let record = &l.instance.record;
     let (status, says) = match (l.offered, &l.instance.silent, record.healthy) {
         (true, ..) => ("passing", String::new()),
@@ -208,7 +220,7 @@ fn in_health(l: &Listed, index: u64) -> Value {
     };
     json!({
         "Node": {
-            "ID": "", "Node": l.host, "Address": l.host, "Datacenter": PLACE,
+            "ID": "", "Node": l.host, "Address": l.host, "Datacenter": place,
             "TaggedAddresses": {}, "Meta": {}, "CreateIndex": index, "ModifyIndex": index,
         },
         "Service": {
@@ -272,8 +284,8 @@ mod tests {
     fn questions_are_read() {
         let asked = Asked::read("index=7&wait=5s&passing&tag=active&dc=x").expect("good");
         let wait = Some(Duration::from_secs(5));
-        let wanted =
-            Asked { index: 7, wait, passing: true, tags: vec!["active".into()], filter: false };
+        let (tags, datacenter) = (vec!["active".into()], Some("x".into()));
+        let wanted = Asked { index: 7, wait, passing: true, tags, datacenter, ..Asked::default() };
         assert_eq!(asked, wanted);
         assert!(Asked::read("index=x").is_err() && Asked::read("wait=x").is_err());
     }

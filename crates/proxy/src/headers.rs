@@ -1,203 +1,199 @@
 //! What becomes of a message's headers on their way.
 
+use crate::fields::{Fields, Name, Names};
+use crate::message::{Request, Response};
 use crate::refusal::Refused;
-use http::header::{self, HeaderMap, HeaderName, HeaderValue};
-use http::{Method, Uri, Version, request, uri};
+use http::{Method, StatusCode, Version};
 
 /// Headers that concern one connection (RFC 9110, section 7.6.1), and credentials for a proxy.
-const HOP_BY_HOP: [HeaderName; 9] = [
-    header::CONNECTION,
-    HeaderName::from_static("keep-alive"),
-    HeaderName::from_static("proxy-connection"),
-    HeaderName::from_static("http2-settings"),
-    header::TE,
-    header::TRANSFER_ENCODING,
-    header::UPGRADE,
-    header::PROXY_AUTHENTICATE,
-    header::PROXY_AUTHORIZATION,
-];
+pub(crate) const HOP_BY_HOP: Names = Names::of(&[
+    Name::Connection,
+    Name::KeepAlive,
+    Name::ProxyConnection,
+    Name::Http2Settings,
+    Name::Te,
+    Name::TransferEncoding,
+    Name::Upgrade,
+    Name::ProxyAuthenticate,
+    Name::ProxyAuthorization,
+]);
 
-pub(crate) const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+/// What clients may not say of themselves.
+pub(crate) const CLAIMS: Names = Names::of(&[
+    Name::Forwarded,
+    Name::ForwardedFor,
+    Name::ForwardedHost,
+    Name::ForwardedProto,
+    Name::ForwardedPrefix,
+    Name::RealIp,
+]);
+
+/// What `Connection` cannot take away: the proxy goes by it, or has written it.
+const KEPT: Names = Names::of(&[Name::Host, Name::CdnLoop, Name::RequestId]);
+
 /// `UNAVAILABLE`: the call can be made again.
 pub(crate) const GRPC_UNAVAILABLE: &str = "14";
 
-/// Through which servers a request has come (RFC 8586). `Via` would say so, too, but by it nginx
-/// stops packing its answers.
-pub(crate) const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
-
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
-const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
-const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
-/// What clients may not say of themselves.
-const CLAIMS: [HeaderName; 6] = [
-    header::FORWARDED,
-    FORWARDED_FOR,
-    FORWARDED_HOST,
-    FORWARDED_PROTO,
-    FORWARDED_PREFIX,
-    HeaderName::from_static("x-real-ip"),
-];
-
-/// Refuses what two servers could read in two ways; gives the host that the request is for.
-pub(crate) fn check(request: &request::Parts) -> Result<Option<HeaderValue>, Refused> {
-    let headers = &request.headers;
-    let bad = |what: &str| Err(Refused::malformed(what));
-    let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter();
-    if let Some(coding) = codings.next() {
-        let plain = coding.as_bytes().eq_ignore_ascii_case(b"chunked");
-        if !plain || codings.next().is_some() {
-            return bad("Transfer-Encoding is not `chunked` alone");
-        }
+/// A request has one `Host` (RFC 9112, section 3.2).
+pub(crate) fn check_hosts(count: usize, version: Version) -> Result<(), &'static str> {
+    match count {
+        0 if version == Version::HTTP_11 => Err("there is no Host header"),
+        0 | 1 => Ok(()),
+        _ => Err("there are several Host headers"),
     }
-    let mut hosts = headers.get_all(header::HOST).iter();
-    let host = hosts.next();
-    if hosts.next().is_some() {
-        return bad("there are several Host headers");
-    }
+}
+
+/// Refuses what two servers could read in two ways. From then on `Host` names the host that the request is
+/// for, which may be empty.
+pub(crate) fn check(request: &mut Request) -> Result<(), Refused> {
+    let fields = &mut request.fields;
+    let hosts = fields.values(Name::Host).count().max(usize::from(request.authority.is_some()));
+    check_hosts(hosts, request.version).map_err(Refused::malformed)?;
     if request.method == Method::CONNECT {
         return Err(Refused::no_tunnel());
     }
-    if let (Version::HTTP_2, Some(host), Some(authority)) =
-        (request.version, host, request.uri.authority())
-        && !host.as_bytes().eq_ignore_ascii_case(authority.as_str().as_bytes())
-    {
-        return bad("its Host is not its :authority");
+    let is_http2 = request.version == Version::HTTP_2;
+    match (&request.authority, fields.get(Name::Host)) {
+        (Some(named), Some(host)) if is_http2 && !host.eq_ignore_ascii_case(named.as_bytes()) => {
+            return Err(Refused::malformed("its Host is not its :authority"));
+        }
+        // A request to a proxy names the host in its first line, which counts more.
+        (Some(named), _) => fields.set(Name::Host, named),
+        (None, None) if is_http2 => return Err(Refused::malformed("there is no :authority")),
+        (None, None) => fields.add(Name::Host, ""),
+        (None, Some(_)) => {}
     }
-    // A request to a proxy names the host in its first line, which counts more.
-    let named = match request.uri.authority() {
-        Some(authority) => HeaderValue::from_str(authority.as_str()).ok(),
-        None => host.cloned(),
-    };
-    match named {
-        None if request.version >= Version::HTTP_11 => bad("there is no Host header"),
-        Some(host) if host.as_bytes().contains(&b'@') => bad("the host has a user's name"),
-        named => Ok(named),
+    match fields.get(Name::Host).is_some_and(|host| host.contains(&b'@')) {
+        true => Err(Refused::malformed("the host has a user's name")),
+        false => Ok(()),
     }
+}
+
+/// Counts this proxy where a request may pass only so many (RFC 9110, section 7.6.2).
+pub(crate) fn count_forward(request: &mut Request) -> Result<(), Refused> {
+    if !matches!(request.method, Method::OPTIONS | Method::TRACE) {
+        return Ok(());
+    }
+    match request.fields.text(Name::MaxForwards).and_then(|left| left.parse::<u64>().ok()) {
+        Some(0) => return Err(Refused::last_stop(request.method == Method::TRACE)),
+        Some(left) => request.fields.set(Name::MaxForwards, (left - 1).to_string()),
+        None => {}
+    }
+    Ok(())
 }
 
 /// The protocol that a client wants to go on with, WebSocket say.
-pub(crate) fn upgrade(request: &request::Parts) -> Option<HeaderValue> {
-    let wanted = request.headers.get(header::UPGRADE)?;
-    let asks =
-        words(&request.headers, &header::CONNECTION).any(|w| w.eq_ignore_ascii_case("upgrade"));
+fn upgrade(request: &Request) -> Option<Vec<u8>> {
+    let wanted = request.fields.get(Name::Upgrade)?;
+    let asks = request.fields.has_word(Name::Connection, "upgrade");
     // Behind HTTP/2 there would be further requests, which nobody checks.
-    let tunnel = !wanted.as_bytes().to_ascii_lowercase().starts_with(b"h2");
-    (request.version == Version::HTTP_11 && asks && tunnel).then(|| wanted.clone())
+    let is_http2 = |word: &[u8]| word.get(..2).is_some_and(|two| two.eq_ignore_ascii_case(b"h2"));
+    let tunnel = !request.fields.words(Name::Upgrade).any(is_http2);
+    (request.version == Version::HTTP_11 && asks && tunnel).then(|| wanted.to_vec())
 }
 
 /// Whether it is a call of gRPC, which needs HTTP/2 all the way.
-pub(crate) fn is_grpc(request: &request::Parts) -> bool {
-    let kind = request.headers.get(header::CONTENT_TYPE);
-    request.version == Version::HTTP_2
-        && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+pub(crate) fn is_grpc(request: &Request) -> bool {
+    let is_call = |kind: &[u8]| kind.starts_with(b"application/grpc");
+    request.version == Version::HTTP_2 && request.fields.get(Name::ContentType).is_some_and(is_call)
 }
 
-/// Whether headers or trailers of gRPC say that the instance cannot serve.
-pub(crate) fn says_unavailable(headers: Option<&HeaderMap>) -> bool {
-    let status = headers.and_then(|h| h.get(GRPC_STATUS));
-    status.is_some_and(|status| status.as_bytes() == GRPC_UNAVAILABLE.as_bytes())
+/// Whether an answer says that the instance cannot serve.
+pub(crate) fn says_unavailable(response: &Response) -> bool {
+    matches!(response.status.as_u16(), 502..=504)
+        || response.fields.get(Name::GrpcStatus) == Some(GRPC_UNAVAILABLE.as_bytes())
 }
 
-/// How often a request has come through the server with this mark.
-pub(crate) fn passes(headers: &HeaderMap, mark: &HeaderValue) -> usize {
-    if !headers.contains_key(CDN_LOOP) {
-        return 0;
-    }
-    words(headers, &CDN_LOOP).filter(|word| word.as_bytes() == mark.as_bytes()).count()
-}
-
-/// Most messages have none of them, and few others.
-fn remove_all(headers: &mut HeaderMap, names: &[HeaderName]) {
-    while let Some(name) = headers.keys().find(|name| names.contains(name)).cloned() {
-        headers.remove(name);
-    }
+/// How often a request has come through the server with this mark (RFC 8586). `Via` would say so, too, but
+/// by it nginx stops packing its answers.
+pub(crate) fn passes(fields: &Fields, mark: &str) -> usize {
+    fields.words(Name::CdnLoop).filter(|word| *word == mark.as_bytes()).count()
 }
 
 /// Drops what concerned the connection that a message came by.
-pub(crate) fn drop_hop_by_hop(headers: &mut HeaderMap) {
-    if headers.contains_key(header::CONNECTION) {
-        let values: Vec<HeaderValue> =
-            headers.get_all(header::CONNECTION).iter().cloned().collect();
-        let words = values.iter().filter_map(|v| v.to_str().ok()).flat_map(|v| v.split(','));
-        for word in words {
-            headers.remove(word.trim());
-        }
-    }
-    remove_all(headers, &HOP_BY_HOP);
+fn drop_hop_by_hop(fields: &mut Fields) {
+    fields.remove_listed(Name::Connection, KEPT);
+    fields.remove(HOP_BY_HOP);
 }
 
-/// Makes a client's request one for an instance: of HTTP/2 if it is a call of gRPC, else of
-/// HTTP/1.1.
+/// Makes a client's request one for an instance: of HTTP/2 if it is a call of gRPC, else of HTTP/1.1.
+/// `takes_hints`: the instance can tell the client whether it wants the body.
 pub(crate) fn outgoing(
-    request: &mut request::Parts,
-    (client, scheme): (&HeaderValue, &'static str),
-    host: Option<HeaderValue>,
+    request: &mut Request,
+    (client, scheme): (&str, &str),
     prefix: usize,
-) -> Result<(), Refused> {
+    takes_hints: bool,
+) {
     let (grpc, upgrade) = (is_grpc(request), upgrade(request));
-    let trailers = wants_trailers(&request.headers);
-    let path = request.uri.path_and_query().map_or("/", |p| p.as_str());
-    let prefix_words = HeaderValue::from_str(path.get(..prefix).unwrap_or_default()).ok();
-    request.uri = match path.get(prefix..) {
-        Some(rest) if rest.starts_with('/') || rest == "*" => rest.parse::<Uri>(),
-        rest => format!("/{}", rest.unwrap_or_default()).parse(),
+    let asks_first = takes_hints && request.has_body();
+    let Request { fields, target, .. } = request;
+    let trailers = fields.has_word(Name::Te, "trailers");
+    drop_hop_by_hop(fields);
+    // Its length is written anew from the body.
+    fields.remove(CLAIMS.and(Name::ContentLength.into()));
+    if !asks_first {
+        fields.remove(Name::Expect);
     }
-    .map_err(|e: uri::InvalidUri| Refused::malformed(&format!("its path: {e}")))?;
-    let headers = &mut request.headers;
-    drop_hop_by_hop(headers);
-    // Its length is written anew from the body; the proxy has told the client to go on.
-    headers.remove(header::CONTENT_LENGTH);
-    headers.remove(header::EXPECT);
-    remove_all(headers, &CLAIMS);
-    headers.insert(FORWARDED_FOR, client.clone());
-    headers.insert(FORWARDED_PROTO, HeaderValue::from_static(scheme));
-    if let Some(prefix) = prefix_words.filter(|_| prefix > 0) {
-        headers.insert(FORWARDED_PREFIX, prefix);
+    fields.add(Name::ForwardedFor, client);
+    fields.add(Name::ForwardedProto, scheme);
+    fields.copy(Name::Host, Name::ForwardedHost);
+    if let Some((taken, rest)) = target.split_at_checked(prefix).filter(|_| prefix > 0) {
+        fields.add(Name::ForwardedPrefix, taken);
+        *target = if rest.starts_with('/') { rest.to_owned() } else { format!("/{rest}") };
     }
-    let host = host.unwrap_or(HeaderValue::from_static(""));
-    headers.insert(FORWARDED_HOST, host.clone());
     if trailers {
-        headers.insert(header::TE, HeaderValue::from_static("trailers"));
+        fields.add(Name::Te, "trailers");
     }
     if grpc {
-        let uri = std::mem::take(&mut request.uri);
-        let path = uri.path_and_query().map_or("/", |p| p.as_str());
-        let whole = Uri::builder().scheme("http").authority(host.as_bytes()).path_and_query(path);
-        let malformed = |e: http::Error| Refused::malformed(&format!("its host: {e}"));
-        request.uri = whole.build().map_err(malformed)?;
-        return Ok(());
+        return;
     }
-    headers.insert(header::HOST, host);
     if trailers {
-        headers.append(header::CONNECTION, HeaderValue::from_static("te"));
+        fields.add(Name::Connection, "te");
     }
     if let Some(protocol) = upgrade {
-        headers.append(header::CONNECTION, HeaderValue::from_static("upgrade"));
-        headers.insert(header::UPGRADE, protocol);
+        fields.add(Name::Connection, "upgrade");
+        fields.add(Name::Upgrade, protocol);
     }
-    join_cookies(headers);
-    request.version = Version::HTTP_11;
-    Ok(())
+    // HTTP/2 sends cookies one by one; servers of HTTP/1.1 expect one header (RFC 9113, section 8.2.3).
+    if fields.values(Name::Cookie).nth(1).is_some() {
+        let joined = fields.values(Name::Cookie).collect::<Vec<_>>().join(&b"; "[..]);
+        fields.set(Name::Cookie, joined);
+    }
+}
+
+/// Makes an instance's answer one for a client.
+pub(crate) fn incoming(response: &mut Response) {
+    let Response { status, fields } = response;
+    // These two name the protocol that goes on, or that the client has to ask for.
+    let names_one =
+        matches!(*status, StatusCode::SWITCHING_PROTOCOLS | StatusCode::UPGRADE_REQUIRED);
+    let protocol = fields.get(Name::Upgrade).filter(|_| names_one).map(<[u8]>::to_vec);
+    drop_hop_by_hop(fields);
+    if status.is_informational() {
+        fields.remove(Name::ContentLength);
+    }
+    if protocol.is_some() || *status == StatusCode::SWITCHING_PROTOCOLS {
+        fields.add(Name::Connection, "upgrade");
+    }
+    if let Some(protocol) = protocol {
+        fields.add(Name::Upgrade, protocol);
+    }
 }
 
 /// Where a browser has to ask if the path is only the prefix that names the service: links of the page
 /// would lead out of it otherwise.
-pub(crate) fn folder(request: &request::Parts, prefix: usize) -> Option<String> {
-    let path = request.uri.path();
-    if prefix == 0 || path.len() != prefix || request.method != Method::GET {
+pub(crate) fn folder(request: &Request, prefix: usize) -> Option<String> {
+    if prefix == 0 || request.path().len() != prefix || request.method != Method::GET {
         return None;
     }
-    let mut kinds = words(&request.headers, &header::ACCEPT);
-    let query = request.uri.query().map_or(String::new(), |query| format!("?{query}"));
-    kinds.any(|kind| kind.starts_with("text/html")).then(|| format!("{path}/{query}"))
+    let (path, query) = request.target.split_at(prefix);
+    let mut kinds = request.fields.words(Name::Accept);
+    kinds.any(|kind| kind.starts_with(b"text/html")).then(|| format!("{path}/{query}"))
 }
 
 /// An instance that does not see the prefix sends clients to other places of its own without it.
-pub(crate) fn lead_back(headers: &mut HeaderMap, prefix: &str, host: &str) {
-    let Some(place) = headers.get(header::LOCATION).and_then(|place| place.to_str().ok()) else {
-        return;
-    };
+pub(crate) fn lead_back(fields: &mut Fields, prefix: &str, host: &str) {
+    let Some(place) = fields.text(Name::Location) else { return };
     let (before, path) = match place.split_once("://") {
         Some((scheme, rest)) => {
             let end = rest.find('/').unwrap_or(rest.len());
@@ -212,61 +208,37 @@ pub(crate) fn lead_back(headers: &mut HeaderMap, prefix: &str, host: &str) {
     // It has read `X-Forwarded-Prefix`.
     let knows =
         path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
-    if !knows && let Ok(whole) = HeaderValue::from_str(&format!("{before}{prefix}{path}")) {
-        headers.insert(header::LOCATION, whole);
+    if !knows {
+        fields.set(Name::Location, format!("{before}{prefix}{path}"));
     }
-}
-
-/// HTTP/2 sends cookies one by one; servers of HTTP/1.1 expect one header (RFC 9113, section
-/// 8.2.3).
-fn join_cookies(headers: &mut HeaderMap) {
-    let all: Vec<&[u8]> = headers.get_all(header::COOKIE).iter().map(|v| v.as_bytes()).collect();
-    if all.len() > 1
-        && let Ok(joined) = HeaderValue::from_bytes(&all.join(&b"; "[..]))
-    {
-        headers.insert(header::COOKIE, joined);
-    }
-}
-
-fn wants_trailers(headers: &HeaderMap) -> bool {
-    words(headers, &header::TE).any(|word| word.eq_ignore_ascii_case("trailers"))
-}
-
-/// The members of a list, which may stand in several headers.
-fn words<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'a str> {
-    let values = headers.get_all(name).iter().filter_map(|v| v.to_str().ok());
-    values.flat_map(|v| v.split(',')).map(str::trim)
 }
 
 /// The value of a cookie.
-pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    let all = headers.get_all(header::COOKIE).iter().filter_map(|v| v.to_str().ok());
-    let pairs = all.flat_map(|v| v.split(';')).filter_map(|pair| pair.trim().split_once('='));
-    pairs.into_iter().find(|(n, _)| *n == name).map(|(_, value)| value)
+pub(crate) fn cookie<'a>(fields: &'a Fields, name: &str) -> Option<&'a str> {
+    let all = fields.values(Name::Cookie).filter_map(|value| str::from_utf8(value).ok());
+    let mut pairs = all.flat_map(|v| v.split(';')).filter_map(|pair| pair.trim().split_once('='));
+    pairs.find(|(n, _)| *n == name).map(|(_, value)| value)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use http::Request;
+    use crate::http1::Inbox;
 
-    fn parts(uri: &str, headers: &[(&str, &str)]) -> request::Parts {
-        let request = headers.iter().fold(Request::builder().uri(uri), |request, (name, value)| {
-            request.header(*name, *value)
-        });
-        request.body(()).expect("a request").into_parts().0
+    fn parts(uri: &str, headers: &[(&str, &str)]) -> Request {
+        let mut inbox = Inbox::default();
+        let lines = Fields::of(headers).written();
+        inbox.extend(format!("GET {uri} HTTP/1.1\r\n{lines}\r\n").as_bytes());
+        inbox.request().expect("a request").expect("a whole one").0
     }
 
     fn sent(uri: &str, headers: &[(&str, &str)], prefix: usize) -> (String, Vec<String>) {
-        let mut parts = parts(uri, headers);
-        let host = check(&parts).expect("good");
-        outgoing(&mut parts, (&HeaderValue::from_static("10.0.0.9"), "http"), host, prefix)
-            .expect("good");
-        let line =
-            |(n, v): (&HeaderName, &HeaderValue)| format!("{n}: {}", v.to_str().expect("text"));
-        let mut lines: Vec<_> = parts.headers.iter().map(line).collect();
+        let mut request = parts(uri, headers);
+        check(&mut request).expect("good");
+        outgoing(&mut request, ("10.0.0.9", "http"), prefix, true);
+        let mut lines: Vec<_> = request.fields.written().lines().map(str::to_owned).collect();
         lines.sort();
-        (parts.uri.to_string(), lines)
+        (request.target, lines)
     }
 
     #[test]
@@ -281,10 +253,9 @@ mod tests {
             ("https://other/dir", "https://other/dir"),
             ("dir/", "dir/"),
         ] {
-            let mut headers = HeaderMap::new();
-            headers.insert(header::LOCATION, HeaderValue::from_static(place));
-            lead_back(&mut headers, "/files", "x:8080");
-            assert_eq!(headers[header::LOCATION], wanted, "{place}");
+            let mut fields = Fields::of(&[("location", place)]);
+            lead_back(&mut fields, "/files", "x:8080");
+            assert_eq!(fields.text(Name::Location), Some(wanted), "{place}");
         }
         let browser = parts("/files?a=b", &[("accept", "text/html,*/*")]);
         assert_eq!(folder(&browser, 6).as_deref(), Some("/files/?a=b"));
@@ -298,7 +269,7 @@ mod tests {
             "/web/a?b=/c",
             &[
                 ("host", "x:80"),
-                ("connection", "close, X-Secret"),
+                ("connection", "close, X-Secret, Host"),
                 ("x-secret", "1"),
                 ("keep-alive", "5"),
                 ("te", "gzip, trailers"),
@@ -335,27 +306,20 @@ mod tests {
     #[test]
     fn what_can_be_read_in_two_ways_is_refused() {
         let host = ("host", "x");
-        for bad in [
-            vec![],
-            vec![host, ("host", "y")],
-            vec![host, ("transfer-encoding", "gzip, chunked")],
-            vec![host, ("transfer-encoding", "chunked"), ("transfer-encoding", "chunked")],
-            vec![("host", "me@x")],
-        ] {
-            assert!(check(&parts("/", &bad)).is_err(), "{bad:?}");
+        for bad in [vec![], vec![host, ("host", "y")], vec![("host", "me@x")]] {
+            assert!(check(&mut parts("/", &bad)).is_err(), "{bad:?}");
         }
-        assert!(check(&parts("/", &[host, ("transfer-encoding", "Chunked")])).is_ok());
         for (authority, good) in [("http://X/", true), ("http://y/", false)] {
             let mut two = parts(authority, &[host]);
             two.version = Version::HTTP_2;
-            assert_eq!(check(&two).is_ok(), good, "{authority}");
+            assert_eq!(check(&mut two).is_ok(), good, "{authority}");
         }
     }
 
     #[test]
     fn cookies_are_found() {
         let parts = parts("/", &[("cookie", "a=1; sid=x=y"), ("cookie", "b=2")]);
-        let find = |name| cookie(&parts.headers, name);
+        let find = |name| cookie(&parts.fields, name);
         assert_eq!((find("sid"), find("b"), find("c")), (Some("x=y"), Some("2"), None));
     }
 }

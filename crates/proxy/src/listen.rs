@@ -3,17 +3,17 @@
 use crate::client_side::{ClientSide, Watched};
 use crate::directory::Directory;
 use crate::discovery;
-use crate::exchange::exchange;
+use crate::headers::check_hosts;
 use crate::page;
 use crate::preface;
 use crate::registration::{self, Registrar};
 use crate::settings::Times;
 use crate::tunnel::carry;
-use http::Request;
+use http::{Request, StatusCode, header};
 use hyper::body::Incoming;
-use hyper::server::conn::{http1, http2};
+use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
@@ -29,16 +29,6 @@ use tokio::task::JoinHandle;
 const CONNECTIONS_MAX: u32 = 32_768;
 /// Connections to the pages at once: who waits for news of services has one.
 const PAGES_MAX: u32 = 1_024;
-/// What a client sends is read in pieces of at most so many bytes; a head must fit into one.
-const PIECE: usize = 64 << 10;
-/// Requests at once on one connection of HTTP/2.
-const STREAMS_MAX: u32 = 1_000;
-/// What a client may send of one request before an instance has taken it, bytes; and of all.
-const STREAM_WINDOW: u32 = 128 << 10;
-const WINDOW: u32 = 16 << 20;
-/// A connection of HTTP/2 is asked for a sign of life, and closed without one.
-const PING_EVERY: Duration = Duration::from_secs(20);
-const PONG_WITHIN: Duration = Duration::from_secs(20);
 /// A connection of which a few bytes have come is looked at again so much later.
 const PEEK_AGAIN: Duration = Duration::from_millis(5);
 /// After a connection could not be accepted (no more descriptors, say) others are so much later.
@@ -182,35 +172,17 @@ async fn serve(
     if directory.settings.tcp {
         return carry(Watched { stream, client, front }, &directory).await;
     }
-    let watched = Watched { stream, client: client.clone(), front: front.clone() };
-    let watched = TokioIo::new(watched);
-    let answer = {
-        let client = client.clone();
-        service_fn(move |request| {
-            let answered = exchange(directory.clone(), client.clone(), request);
-            async { Ok::<_, Infallible>(answered.await) }
-        })
-    };
-    let done = if http2 {
-        let mut http = http2::Builder::new(TokioExecutor::new());
-        http.timer(TokioTimer::new())
-            .keep_alive_interval(PING_EVERY)
-            .keep_alive_timeout(PONG_WITHIN)
-            .max_concurrent_streams(STREAMS_MAX)
-            .max_header_list_size(PIECE as u32)
-            .initial_stream_window_size(STREAM_WINDOW)
-            .initial_connection_window_size(WINDOW);
-        let connection = http.serve_connection(watched, answer);
-        look_after(connection, |c| c.graceful_shutdown(), &client, &times, stop).await
-    } else {
-        // Time limits are kept here: hyper's would count the time between requests as a head's.
-        let mut http = http1::Builder::new();
-        http.header_read_timeout(None).max_buf_size(PIECE).max_header_size(PIECE);
-        let connection = http.serve_connection(watched, answer).with_upgrades();
-        look_after(connection, |c| c.graceful_shutdown(), &client, &times, stop).await
-    };
-    if done.is_err_and(|e| e.is_parse()) {
-        front.malformed.inc();
+    let watched = Watched { stream, client: client.clone(), front };
+    if http2 {
+        // Large, and no connection of HTTP/1.1 needs room for it.
+        let mut connection = Box::pin(crate::http2::serve(watched, &directory));
+        look_after(connection.as_mut(), &client, &times, stop).await;
+        return;
+    }
+    let connection = pin!(crate::http1::server::serve(watched, &directory));
+    if let Some(Some(tunnel)) = look_after(connection, &client, &times, stop).await {
+        // It has limits of its own, and the proxy's end does not wait for it.
+        tokio::spawn(tunnel);
     }
 }
 
@@ -232,30 +204,22 @@ async fn speaks_http2(stream: &TcpStream) -> bool {
 }
 
 /// Until a connection ends, stands still for too long, or shall end and has answered.
-async fn look_after<C: Future<Output = hyper::Result<()>>>(
-    connection: C,
-    end: impl Fn(Pin<&mut C>),
+async fn look_after<C: Future>(
+    mut connection: Pin<&mut C>,
     client: &ClientSide,
     times: &Times,
     mut stop: watch::Receiver<bool>,
-) -> hyper::Result<()> {
-    let mut connection = pin!(connection);
-    let mut stopping = *stop.borrow();
-    if stopping {
-        end(connection.as_mut());
-    }
+) -> Option<C::Output> {
     while let Some(left) = client.left(times) {
         tokio::select! {
-            done = connection.as_mut() => return done,
-            _ = stop.changed(), if !stopping => {
-                stopping = true;
-                end(connection.as_mut());
-            }
+            biased;
+            done = connection.as_mut() => return Some(done),
+            _ = stop.wait_for(|stopping| *stopping), if !client.is_closing() => client.close(),
             // A head that begins meanwhile is due no sooner than that.
             () = tokio::time::sleep(left.min(times.head)) => {}
         }
     }
-    Ok(())
+    None
 }
 
 /// The listener of the pages: `/metrics` for Prometheus, `/` for people. Until it is dropped.
@@ -285,13 +249,18 @@ impl Pages {
                     let (directory, registrar) = (&directory, registrar.as_ref());
                     let answer = service_fn(move |request: Request<Incoming>| async move {
                         let reads = discovery::is_mine(request.uri().path());
-                        Ok::<_, Infallible>(if registration::is_mine(&request) {
-                            registration::answer(registrar, request).await
-                        } else if reads {
-                            discovery::answer(directory, &request).await
-                        } else {
-                            page::answer(directory, &request)
-                        })
+                        let hosts = request.headers().get_all(header::HOST).iter().count();
+                        Ok::<_, Infallible>(
+                            if let Err(why) = check_hosts(hosts, request.version()) {
+                                discovery::words(StatusCode::BAD_REQUEST, why)
+                            } else if registration::is_mine(&request) {
+                                registration::answer(registrar, request).await
+                            } else if reads {
+                                discovery::answer(directory, &request).await
+                            } else {
+                                page::answer(directory, &request)
+                            },
+                        )
                     });
                     let mut server = http1::Builder::new();
                     server.timer(TokioTimer::new()).header_read_timeout(Duration::from_secs(30));

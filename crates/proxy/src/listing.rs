@@ -28,6 +28,11 @@ impl Listed {
     pub fn tags(&self) -> impl Iterator<Item = &str> {
         self.role().into_iter().chain(self.instance.record.tags.iter().map(String::as_str))
     }
+
+    /// Whether it has a tag, in whatever letters.
+    pub fn has_tag(&self, tag: &str) -> bool {
+        self.tags().any(|own| own.eq_ignore_ascii_case(tag))
+    }
 }
 
 impl Directory {

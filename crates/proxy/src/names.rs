@@ -5,7 +5,7 @@
 use crate::directory::Directory;
 use crate::listing::Listed;
 use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, ResponseCode};
-use hickory_proto::rr::rdata::name::CNAME;
+use hickory_proto::rr::rdata::name::{CNAME, NS};
 use hickory_proto::rr::rdata::{A, AAAA, SOA, SRV};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use std::collections::BTreeSet;
@@ -24,8 +24,19 @@ const INSTANCES_MAX: usize = 1_000;
 /// The names of services end with this and the domain, those of addresses with that.
 const SERVICE: &str = "service";
 const ADDRESS: &str = "addr";
+/// The domain's server is called so.
+const SERVER: &str = "ns";
 
 /// How a question came.
+#[derive(Clone, Copy)]
+pub(crate) struct Came {
+    pub way: Way,
+    /// The address that it was sent to; unspecified if that is not known.
+    pub to: IpAddr,
+    /// It differs from question to question, so that all instances come first now and then.
+    pub turn: u64,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Way {
     Packet,
@@ -35,7 +46,11 @@ pub(crate) enum Way {
 /// What a name stands for.
 enum Found {
     Instances(Vec<Listed>),
+    /// The same by a name that has their ports alone.
+    Ports(Vec<Listed>),
     Address(IpAddr),
+    /// The domain itself.
+    Zone,
     /// It exists, and has no records of its own.
     Nothing,
     /// There is none.
@@ -46,9 +61,9 @@ enum Found {
     NotYet,
 }
 
-/// Answers a message; `None`: it is no question. `turn` differs from question to question, so that
-/// all instances come first now and then.
-pub(crate) fn answer(directory: &Directory, asked: &[u8], way: Way, turn: u64) -> Option<Vec<u8>> {
+/// Answers a message; `None`: it is no question.
+pub(crate) fn answer(directory: &Directory, asked: &[u8], came: Came) -> Option<Vec<u8>> {
+    let way = came.way;
     let asked = Message::from_vec(asked).ok()?;
     if asked.metadata.message_type != MessageType::Query {
         return None;
@@ -60,6 +75,8 @@ pub(crate) fn answer(directory: &Directory, asked: &[u8], way: Way, turn: u64) -
     if let Some(theirs) = &asked.edns {
         let mut own = Edns::new();
         own.set_max_payload(PACKET_MAX as u16);
+        // RFC 3225, section 3.
+        own.set_dnssec_ok(theirs.flags().dnssec_ok);
         told.set_edns(own);
         if way == Way::Packet {
             room = usize::from(theirs.max_payload()).clamp(PACKET_PLAIN, PACKET_MAX);
@@ -73,9 +90,8 @@ pub(crate) fn answer(directory: &Directory, asked: &[u8], way: Way, turn: u64) -
             told.metadata.response_code = ResponseCode::BADVERS;
         }
         [one] if one.query_class == DNSClass::IN => {
-            let (found, wants_ports) = find(directory, &one.name);
-            let kind = if wants_ports { RecordType::SRV } else { one.query_type };
-            fill(&mut told, &one.name, kind, found, directory, turn);
+            let found = find(directory, &one.name, came.to);
+            fill(&mut told, &one.name, one.query_type, found, directory, came.turn);
         }
         [_] => told.metadata.response_code = ResponseCode::Refused,
         _ => told.metadata.response_code = ResponseCode::FormErr,
@@ -83,35 +99,57 @@ pub(crate) fn answer(directory: &Directory, asked: &[u8], way: Way, turn: u64) -
     fitting(told, room)
 }
 
-/// What a name stands for, and whether it is one that asks for ports.
-fn find(directory: &Directory, name: &Name) -> (Found, bool) {
+/// What a name stands for. `here` is this server's address.
+fn find(directory: &Directory, name: &Name, here: IpAddr) -> Found {
     let labels: Vec<String> =
         name.iter().map(|label| String::from_utf8_lossy(label).to_lowercase()).collect();
     let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
-    let Some((domain, rest)) = labels.split_last() else { return (Found::Elsewhere, false) };
-    if *domain != directory.settings.domain {
-        return (Found::Elsewhere, false);
-    }
-    match rest {
-        [] | [SERVICE] => (Found::Nothing, false),
-        [hex, ADDRESS] => (address(hex).map_or(Found::Unknown, Found::Address), false),
-        [names @ .., SERVICE] => {
-            let (service, wants_ports) = match names {
-                // As RFC 2782 has it.
-                [service, "_tcp"] if service.starts_with('_') => (service[1..].to_owned(), true),
-                names => (names.join("."), false),
-            };
-            let found = match directory.listed(&service) {
-                _ if !directory.is_known() => Found::NotYet,
-                Some(all) => {
-                    Found::Instances(all.into_iter().filter(|listed| listed.offered).collect())
-                }
-                None => Found::Unknown,
-            };
-            (found, wants_ports)
+    let settings = &directory.settings;
+    let rest = match labels.split_last() {
+        Some((domain, [])) if *domain == settings.domain => return Found::Zone,
+        Some((domain, [rest @ .., place]))
+            if *domain == settings.domain && settings.is_here(place) =>
+        {
+            rest
         }
-        _ => (Found::Unknown, false),
+        Some((domain, rest)) if *domain == settings.domain => rest,
+        _ => return Found::Elsewhere,
+    };
+    match rest {
+        // Resolvers ask for the ends of a name first, and give up if there is no such name (RFC 8020).
+        [] | [SERVICE | ADDRESS] => Found::Nothing,
+        [tag] | [tag, SERVICE] if tag.starts_with('_') => Found::Nothing,
+        [SERVER] if here.is_unspecified() => Found::Nothing,
+        [SERVER] => Found::Address(here),
+        [hex, ADDRESS] => address(hex).map_or(Found::Unknown, Found::Address),
+        _ if !directory.is_known() => Found::NotYet,
+        // As RFC 2782 has it, with a tag for the protocol.
+        [service, tag, SERVICE] | [service, tag]
+            if service.starts_with('_') && tag.starts_with('_') =>
+        {
+            let tag = Some(&tag[1..]).filter(|tag| *tag != "tcp");
+            offered(directory, &service[1..], tag).map_or(Found::Unknown, Found::Ports)
+        }
+        [tag @ .., service, SERVICE] => {
+            // A service's own name may have dots, too.
+            let whole = offered(directory, &rest[..rest.len() - 1].join("."), None);
+            let tagged = || offered(directory, service, Some(&tag.join(".")));
+            whole.or_else(tagged).map_or(Found::Unknown, Found::Instances)
+        }
+        _ => Found::Unknown,
     }
+}
+
+/// The instances that clients should be sent to; `None`: there is no such service, or no instance has that
+/// tag.
+fn offered(directory: &Directory, service: &str, tag: Option<&str>) -> Option<Vec<Listed>> {
+    let mut all = directory.listed(service)?;
+    if let Some(tag) = tag {
+        all.retain(|listed| listed.has_tag(tag));
+        all.first()?;
+    }
+    all.retain(|listed| listed.offered);
+    Some(all)
 }
 
 /// The address that a name such as `7f000001.addr.synod` has in it: services with ports need hosts
@@ -155,34 +193,22 @@ fn fill(
     let domain = &directory.settings.domain;
     told.metadata.authoritative = true;
     match found {
-        Found::Instances(mut all) => {
-            // Each question has another order.
-            all.sort_by_cached_key(|l| {
-                synod_base::hash64(&[&turn.to_le_bytes(), l.instance.instance.as_bytes()])
-            });
-            all.truncate(INSTANCES_MAX);
-            if kind == RecordType::SRV {
-                with_ports(told, name, &all, domain);
-            } else {
-                // Two instances may share an address.
-                let mut seen = BTreeSet::new();
-                let ips = all.iter().flat_map(|listed| match listed.host.parse() {
-                    Ok(ip) => vec![ip],
-                    Err(_) => directory.hosts.of(&listed.host),
-                });
-                let ips = ips.filter(|ip: &IpAddr| seen.insert(*ip));
-                told.answers = ips.filter_map(|ip| of_address(name, ip, kind)).collect();
-                let named = all.first().filter(|l| l.host.parse::<IpAddr>().is_err());
-                if let (true, Some(target)) =
-                    (told.answers.is_empty(), named.and_then(|l| host(l, domain)))
-                {
-                    let alias = Record::from_rdata(name.clone(), TTL, RData::CNAME(CNAME(target)));
-                    told.answers.push(alias);
-                }
-            }
+        Found::Ports(all) if matches!(kind, RecordType::SRV | RecordType::ANY) => {
+            with_ports(told, name, &shuffled(all, turn), domain);
+        }
+        Found::Instances(all) if kind == RecordType::SRV => {
+            with_ports(told, name, &shuffled(all, turn), domain);
+        }
+        Found::Instances(all) => {
+            told.answers = addresses(name, kind, &shuffled(all, turn), directory)
+        }
+        Found::Zone if kind == RecordType::SOA => told.answers.extend(start_of(domain)),
+        Found::Zone if kind == RecordType::NS => {
+            let record = |server| Record::from_rdata(name.clone(), TTL, RData::NS(NS(server)));
+            told.answers.extend(server_of(domain).map(record));
         }
         Found::Address(ip) => told.answers = of_address(name, ip, kind).into_iter().collect(),
-        Found::Nothing => {}
+        Found::Nothing | Found::Zone | Found::Ports(_) => {}
         Found::Unknown => told.metadata.response_code = ResponseCode::NXDomain,
         Found::Elsewhere => {
             told.metadata.authoritative = false;
@@ -200,6 +226,32 @@ fn fill(
     }
 }
 
+/// Each question has another order.
+fn shuffled(mut all: Vec<Listed>, turn: u64) -> Vec<Listed> {
+    let place =
+        |l: &Listed| synod_base::hash64(&[&turn.to_le_bytes(), l.instance.instance.as_bytes()]);
+    all.sort_by_cached_key(place);
+    all.truncate(INSTANCES_MAX);
+    all
+}
+
+fn addresses(name: &Name, kind: RecordType, all: &[Listed], directory: &Directory) -> Vec<Record> {
+    // Two instances may share an address.
+    let mut seen = BTreeSet::new();
+    let ips = all.iter().flat_map(|listed| match listed.host.parse() {
+        Ok(ip) => vec![ip],
+        Err(_) => directory.hosts.of(&listed.host),
+    });
+    let ips = ips.filter(|ip: &IpAddr| seen.insert(*ip));
+    let records = ips.filter_map(|ip| of_address(name, ip, kind)).collect();
+    // A name with an address of either kind is no alias: musl would follow that, and fail.
+    match all.first().filter(|_| seen.is_empty()).and_then(|l| host(l, &directory.settings.domain))
+    {
+        Some(target) => vec![Record::from_rdata(name.clone(), TTL, RData::CNAME(CNAME(target)))],
+        None => records,
+    }
+}
+
 fn with_ports(told: &mut Message, name: &Name, all: &[Listed], domain: &str) {
     for listed in all {
         let Some(target) = host(listed, domain) else { continue };
@@ -212,10 +264,14 @@ fn with_ports(told: &mut Message, name: &Name, all: &[Listed], domain: &str) {
     }
 }
 
+fn server_of(domain: &str) -> Option<Name> {
+    Name::from_ascii(format!("{SERVER}.{domain}.")).ok()
+}
+
 fn start_of(domain: &str) -> Option<Record> {
     let zone = Name::from_ascii(format!("{domain}.")).ok()?;
     let person = Name::from_ascii(format!("hostmaster.{domain}.")).ok()?;
-    let data = SOA::new(zone.clone(), person, 1, 60, 60, 86_400, TTL);
+    let data = SOA::new(server_of(domain)?, person, 1, 60, 60, 86_400, TTL);
     Some(Record::from_rdata(zone, TTL, RData::SOA(data)))
 }
 
@@ -260,11 +316,20 @@ mod tests {
         synod_coord::Instance { service, instance, session: 1, record, ..Default::default() }
     }
 
+    fn tagged(mut instance: synod_coord::Instance, tag: &str) -> synod_coord::Instance {
+        instance.record.tags.push(tag.into());
+        instance
+    }
+
+    fn came(way: Way, turn: u64) -> Came {
+        Came { way, to: Ipv4Addr::new(10, 0, 0, 53).into(), turn }
+    }
+
     fn ask(directory: &Directory, name: &str, kind: RecordType, way: Way, turn: u64) -> Message {
         let mut question = Message::query();
         question.add_query(Query::query(Name::from_ascii(name).expect("a name"), kind));
         let question = question.to_vec().expect("a question");
-        let told = answer(directory, &question, way, turn).expect("an answer");
+        let told = answer(directory, &question, came(way, turn)).expect("an answer");
         assert!(way == Way::Stream || told.len() <= PACKET_PLAIN);
         Message::from_vec(&told).expect("a message")
     }
@@ -279,7 +344,7 @@ mod tests {
         };
         assert_eq!(get("web.service.synod.", RecordType::A).0, ResponseCode::ServFail);
         directory.set(vec![
-            instance("web", "a", "10.0.0.1:80", true),
+            tagged(instance("web", "a", "10.0.0.1:80", true), "Primary"),
             instance("web", "b", "10.0.0.2:80", false),
             instance("web", "c", "[::1]:81", true),
             instance("Shop.Cart", "x", "cart.example:80", true),
@@ -292,7 +357,19 @@ mod tests {
         assert_eq!(get("web.service.synod.", RecordType::TXT), good(&[]));
         assert_eq!(get("shop.cart.service.synod.", RecordType::A), good(&["cart.example."]));
         assert_eq!(get("0a000001.addr.synod.", RecordType::A), good(&["10.0.0.1"]));
-        for ports in ["web.service.synod.", "_web._tcp.service.synod."] {
+        for name in [
+            "primary.web.service.synod.",
+            "web.service.dc1.synod.",
+            "PRIMARY.web.service.synod.synod.",
+        ] {
+            assert_eq!(get(name, RecordType::A), good(&["10.0.0.1"]), "{name}");
+        }
+        let one = good(&["0 1 80 0a000001.addr.synod."]);
+        assert_eq!(get("_web._primary.service.synod.", RecordType::SRV), one);
+        assert_eq!(get("synod.", RecordType::NS), good(&["ns.synod."]));
+        assert_eq!(get("ns.synod.", RecordType::A), good(&["10.0.0.53"]));
+        assert!(get("synod.", RecordType::SOA).1[0].starts_with("ns.synod. hostmaster.synod. "));
+        for ports in ["web.service.synod.", "_web._tcp.service.synod.", "_web._tcp.dc1.synod."] {
             let (code, mut data) = get(ports, RecordType::SRV);
             data.sort();
             let v6 = format!("0 1 81 {:032x}.addr.synod.", 1);
@@ -301,10 +378,39 @@ mod tests {
         for (name, code) in [
             ("other.service.synod.", ResponseCode::NXDomain),
             ("web.synod.", ResponseCode::NXDomain),
+            ("backup.web.service.synod.", ResponseCode::NXDomain),
+            ("web.service.dc2.synod.", ResponseCode::NXDomain),
             ("synod.", ResponseCode::NoError),
+            ("addr.synod.", ResponseCode::NoError),
+            ("_tcp.service.synod.", ResponseCode::NoError),
+            ("_web._tcp.service.synod.", ResponseCode::NoError),
             ("example.com.", ResponseCode::Refused),
         ] {
             assert_eq!(get(name, RecordType::A), (code, Vec::new()), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_name_with_an_address_is_no_alias_and_the_bit_do_is_copied() {
+        let directory = Directory::new(Settings::default());
+        let all = ["10.0.0.1:80", "b.example:80"].map(|at| instance("web", at, at, true));
+        directory.set(all.into());
+        for turn in 0..8 {
+            let told = ask(&directory, "web.service.synod.", RecordType::AAAA, Way::Packet, turn);
+            assert_eq!(
+                (told.metadata.response_code, told.answers),
+                (ResponseCode::NoError, vec![])
+            );
+        }
+        for wanted in [false, true] {
+            let (mut question, mut edns) = (Message::query(), Edns::new());
+            question.add_query(Query::query(Name::root(), RecordType::A));
+            edns.set_dnssec_ok(wanted);
+            question.set_edns(edns);
+            let question = question.to_vec().expect("a question");
+            let told = answer(&directory, &question, came(Way::Packet, 1)).expect("an answer");
+            let told = Message::from_vec(&told).expect("a message");
+            assert_eq!(told.edns.map(|edns| edns.flags().dnssec_ok), Some(wanted));
         }
     }
 
@@ -320,8 +426,8 @@ mod tests {
         assert!(!all.metadata.truncation && all.answers.len() == 200);
         assert_ne!(get(Way::Packet, 2).answers[0], some.answers[0]);
         // Nonsense gets no answer, and neither does an answer.
-        assert_eq!(answer(&directory, b"hello", Way::Packet, 1), None);
+        assert_eq!(answer(&directory, b"hello", came(Way::Packet, 1)), None);
         let told = all.to_vec().expect("a message");
-        assert_eq!(answer(&directory, &told, Way::Packet, 1), None);
+        assert_eq!(answer(&directory, &told, came(Way::Packet, 1)), None);
     }
 }

@@ -1,225 +1,94 @@
 //! HTTP/1.1 to an instance: one request at a time, on a connection that is read and written by
 //! whoever asks.
-//!
-//! **Why not hyper's client**: it gives each connection a task of its own, and passes each request and
-//! each piece of an answer between the two. That costs more than the request itself.
 
 use crate::acked::acked;
 use crate::body::{Rest, Upload};
-use bytes::{Buf, Bytes, BytesMut};
-use http::header::{self, HeaderMap, HeaderName, HeaderValue};
-use http::{Method, Response, StatusCode, Version, request};
-use http_body::{Body, Frame, SizeHint};
+use crate::headers;
+use crate::http1::server::Connection;
+use crate::http1::{Inbox, Outbox};
+use crate::message::{Request, Response};
+use bytes::Bytes;
+use http::Method;
+use http_body::{Body, Frame};
 use std::collections::VecDeque;
-use std::fmt::Write;
 use std::future::poll_fn;
-use std::io::{Error, ErrorKind, IoSlice, Result};
-use std::mem::MaybeUninit;
-use std::pin::{Pin, pin};
+use std::io::{Error, ErrorKind, Result};
+use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use tokio::io::AsyncReadExt;
+use std::time::Duration;
+use tokio::io::AsyncWrite;
 use tokio::net::TcpStream;
+use tokio::time::{Instant, Sleep, sleep};
 
-/// Longest head of an answer, and longest trailers, bytes.
-const HEAD_MAX: usize = 64 << 10;
-const HEADERS_MAX: usize = 128;
-/// Longest line with the size of a chunk.
-const LINE_MAX: usize = 4 << 10;
-/// Room for what is read at once: of a head, and of a body.
-const HEAD_PIECE: usize = 8 << 10;
-const BODY_PIECE: usize = 64 << 10;
-/// Pieces that are written at once.
-const SLICES: usize = 8;
 /// Of a body, what is kept until it is known that the instance has read it, bytes.
 const KEPT_MAX: usize = 256 << 10;
-
-/// A request without its body, as it is sent.
-#[derive(Clone)]
-pub(crate) struct Head {
-    bytes: Bytes,
-    /// Its answer has no body, whatever the headers say.
-    asks_for_head: bool,
-    chunked: bool,
-}
-
-impl Head {
-    pub fn new(request: &request::Parts, body: &Upload) -> Head {
-        let mut text = String::with_capacity(256);
-        let path = request.uri.path_and_query().map_or("/", |path| path.as_str());
-        let _ = write!(text, "{} {path} HTTP/1.1\r\n", request.method);
-        let length = body.size_hint().exact();
-        match length {
-            // Some servers wait for a body of these, if its length is not told.
-            Some(0) if ![Method::POST, Method::PUT, Method::PATCH].contains(&request.method) => {}
-            Some(length) => drop(write!(text, "content-length: {length}\r\n")),
-            None => text.push_str("transfer-encoding: chunked\r\n"),
-        }
-        let mut bytes = text.into_bytes();
-        put_headers(&mut bytes, &request.headers);
-        let asks_for_head = request.method == Method::HEAD;
-        Head { bytes: bytes.into(), asks_for_head, chunked: length.is_none() }
-    }
-}
-
-/// With the empty line behind them.
-fn put_headers(bytes: &mut Vec<u8>, headers: &HeaderMap) {
-    for (name, value) in headers {
-        bytes.extend_from_slice(name.as_str().as_bytes());
-        bytes.extend_from_slice(b": ");
-        bytes.extend_from_slice(value.as_bytes());
-        bytes.extend_from_slice(b"\r\n");
-    }
-    bytes.extend_from_slice(b"\r\n");
-}
+/// Interim answers to one request.
+const INTERIM_MAX: usize = 1_000;
 
 /// A connection.
 pub(crate) struct Plain {
     stream: TcpStream,
-    /// What came and was not looked at yet.
-    came: BytesMut,
-    /// What is to be sent next, and the rest of the request's body.
-    out: VecDeque<Bytes>,
-    upload: Rest,
-    chunked: bool,
-    /// Bytes that were sent in all, and before the present request.
+    inbox: Inbox,
+    out: Outbox,
+    /// Bytes that were sent in all.
     sent: u64,
-    before: u64,
     /// The instance, or its system, has cut it without closing it.
     cut: bool,
-    /// On a connection that was kept: what was sent of the body, if it is not too much, and its bytes.
+    /// One for all requests: to move a timer costs far less than to set one.
+    alarm: Pin<Box<Sleep>>,
+    asked: Asked,
+}
+
+/// Of the present request.
+struct Asked {
+    /// Bytes that were sent before it.
+    before: u64,
+    for_head: bool,
+    /// The rest of its body, how long that is said to be, and when it moved last.
+    upload: Rest,
+    left: u64,
+    moved: Instant,
+    /// What was taken of the body, if it is not too much, and its bytes.
     kept: Option<(VecDeque<Bytes>, usize)>,
+    /// The client has broken off the body, or spoilt it.
+    lost_client: bool,
+    interim: usize,
+    /// Both sides mean to go on behind the answer.
+    stays: bool,
 }
 
-/// Why there is no answer.
-pub(crate) struct Unanswered {
-    pub why: Error,
-    /// The body, if the instance has surely read nothing of the request.
-    pub whole: Option<Upload>,
-}
-
-/// Whether the connection's end was met, and not the client's.
-fn is_ended(e: &Error) -> bool {
-    e.raw_os_error().is_some()
-}
-
-fn broken(why: &str) -> Error {
-    Error::other(why)
-}
-
-impl Plain {
-    pub fn new(stream: TcpStream) -> Plain {
-        let (came, out, upload) = (BytesMut::new(), VecDeque::new(), Rest(None));
-        Plain {
-            stream,
-            came,
-            out,
-            upload,
-            chunked: false,
-            sent: 0,
-            before: 0,
-            cut: false,
-            kept: None,
+impl Asked {
+    fn new(before: u64) -> Asked {
+        Asked {
+            before,
+            for_head: false,
+            upload: Rest(None),
+            left: 0,
+            moved: Instant::now(),
+            kept: Some(Default::default()),
+            lost_client: false,
+            interim: 0,
+            stays: false,
         }
     }
 
-    /// Whether the instance has neither closed it nor said anything unasked.
-    pub fn is_usable(&mut self) -> bool {
-        let mut byte = [0];
-        let is_silent = |e: &Error| e.kind() == std::io::ErrorKind::WouldBlock;
-        self.stream.try_read(&mut byte).is_err_and(|e| is_silent(&e))
-    }
-
-    /// The bytes of a connection that goes on with another protocol: what came of it already, and the rest.
-    pub fn into_bytes(self) -> (Bytes, TcpStream) {
-        (self.came.freeze(), self.stream)
-    }
-
-    /// Sends a request, and gives the beginning of its answer.
-    pub async fn ask(
-        mut self,
-        head: &Head,
-        body: Upload,
-    ) -> std::result::Result<Response<Download>, Unanswered> {
-        self.out.push_back(head.bytes.clone());
-        (self.chunked, self.before) = (head.chunked, self.sent);
-        self.kept = (self.sent > 0).then(Default::default);
-        self.upload.0 = Some(body).filter(|body| !body.is_end_stream());
-        match poll_fn(|cx| self.poll_answer(cx)).await {
-            Ok(response) => {
-                let (parts, ()) = response.into_parts();
-                match Download::new(self, parts, head.asks_for_head) {
-                    Ok(response) => Ok(response),
-                    Err(why) => Err(Unanswered { why, whole: None }),
-                }
-            }
-            Err(why) => Err(Unanswered { whole: self.unread(), why }),
+    /// The next piece of the body. One that ends too early must not look whole to the instance.
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>>> {
+        let Some(upload) = &mut self.upload.0 else { return Poll::Ready(Ok(None)) };
+        let frame = match ready!(Pin::new(upload).poll_frame(cx)) {
+            None if self.left > 0 => Err(Error::other("its body is shorter than its length")),
+            frame => frame.transpose(),
+        };
+        match &frame {
+            Ok(Some(frame)) => self.keep(frame),
+            ended => (self.upload.0, self.lost_client) = (None, ended.is_err()),
         }
+        Poll::Ready(frame)
     }
 
-    /// The body, if the instance has surely read nothing of the request: it may close a connection that was
-    /// kept at the very moment, and then its kernel takes nothing more. A connection that is cut instead of
-    /// closed says nothing: what was read may not have been acknowledged yet.
-    fn unread(&mut self) -> Option<Upload> {
-        let rest = self.upload.0.take().unwrap_or(Upload::Nothing);
-        if self.sent == self.before {
-            return Some(rest);
-        }
-        let is_unread = !self.cut
-            && self.came.is_empty()
-            && acked(&self.stream).is_some_and(|acked| acked <= self.before);
-        match self.kept.take().filter(|_| is_unread) {
-            Some((_, 0)) => Some(rest),
-            Some((kept, _)) => Some(Upload::Again(kept, Box::new(rest))),
-            None => {
-                rest.read_on();
-                None
-            }
-        }
-    }
-
-    /// Sends what there is; ready when all of the request is on its way.
-    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
-        loop {
-            while !self.out.is_empty() {
-                let mut slices = [IoSlice::new(&[]); SLICES];
-                let pieces = slices.iter_mut().zip(&self.out);
-                let count = pieces.map(|(slice, piece)| *slice = IoSlice::new(piece)).count();
-                match self.stream.try_write_vectored(&slices[..count]) {
-                    Ok(written) => self.has_sent(written),
-                    Err(e) if e.kind() == std::io::ErrorKind::WouldBlock => {
-                        ready!(self.stream.poll_write_ready(cx))?;
-                    }
-                    Err(e) => return Poll::Ready(Err(self.note(e))),
-                }
-            }
-            let Some(upload) = &mut self.upload.0 else { return Poll::Ready(Ok(())) };
-            match ready!(Pin::new(upload).poll_frame(cx)) {
-                Some(Ok(frame)) => self.put(frame),
-                // The instance must not take what came of it for the whole.
-                Some(Err(e)) => return Poll::Ready(Err(Error::other(e))),
-                None => {
-                    self.upload.0 = None;
-                    if self.chunked {
-                        self.out.push_back(Bytes::from_static(b"0\r\n\r\n"));
-                    }
-                }
-            }
-        }
-    }
-
-    fn has_sent(&mut self, mut count: usize) {
-        self.sent += count as u64;
-        while let Some(piece) = self.out.front_mut() {
-            if count < piece.len() {
-                piece.advance(count);
-                return;
-            }
-            count -= piece.len();
-            self.out.pop_front();
-        }
-    }
-
-    fn put(&mut self, frame: Frame<Bytes>) {
+    fn keep(&mut self, frame: &Frame<Bytes>) {
+        self.moved = Instant::now();
+        self.left = self.left.saturating_sub(frame.data_ref().map_or(0, Bytes::len) as u64);
         self.kept = self.kept.take().and_then(|(mut kept, bytes)| {
             let data = frame.data_ref()?;
             let bytes = bytes + data.len();
@@ -228,31 +97,96 @@ impl Plain {
             }
             (bytes <= KEPT_MAX).then_some((kept, bytes))
         });
-        match frame.into_data() {
-            Ok(data) if data.is_empty() => {}
-            Ok(data) if !self.chunked => self.out.push_back(data),
-            Ok(data) => {
-                self.out.push_back(format!("{:x}\r\n", data.len()).into());
-                self.out.push_back(data);
-                self.out.push_back(Bytes::from_static(b"\r\n"));
-            }
-            Err(frame) => {
-                let (Ok(trailers), true) = (frame.into_trailers(), self.chunked) else { return };
-                let mut last = b"0\r\n".to_vec();
-                put_headers(&mut last, &trailers);
-                self.out.push_back(last.into());
-                self.upload.0 = None;
-            }
-        }
+    }
+}
+
+impl Plain {
+    pub fn new(stream: TcpStream) -> Box<Plain> {
+        let (inbox, out) = Default::default();
+        let (alarm, asked) = (Box::pin(sleep(Duration::ZERO)), Asked::new(0));
+        Box::new(Plain { stream, inbox, out, sent: 0, cut: false, alarm, asked })
     }
 
-    /// Reads more; an end is 0 bytes.
-    fn poll_fill(&mut self, cx: &mut Context<'_>, room: usize) -> Poll<Result<usize>> {
-        if self.came.capacity() - self.came.len() < room / 4 {
-            self.came.reserve(room);
+    /// Whether the instance has neither closed it nor said anything unasked.
+    pub fn is_usable(&mut self) -> bool {
+        self.stream.try_read(&mut [0]).is_err_and(|e| e.kind() == ErrorKind::WouldBlock)
+    }
+
+    /// For another protocol: what came of it already, and the rest.
+    pub fn into_bytes(self) -> (Inbox, TcpStream) {
+        (self.inbox, self.stream)
+    }
+
+    /// This request is sent while its answer is waited for.
+    pub fn ask(&mut self, request: &Request, body: Upload) {
+        self.out.request(request);
+        self.asked = Asked {
+            for_head: request.method == Method::HEAD,
+            upload: Rest(Some(body).filter(|_| request.has_body())),
+            left: request.length.unwrap_or(0),
+            ..Asked::new(self.sent)
+        };
+    }
+
+    /// The head of the answer; `None`: the instance has had all that there is of the request for so long.
+    /// Interim answers go to the client that takes hints.
+    pub async fn answer(
+        &mut self,
+        within: Duration,
+        hints: Option<&Connection>,
+    ) -> Option<Result<Response>> {
+        poll_fn(|cx| {
+            if let Poll::Ready(answer) = self.poll_answer(cx, hints) {
+                return Poll::Ready(Some(answer));
+            }
+            let due = self.asked.moved + within;
+            if self.alarm.deadline() != due {
+                self.alarm.as_mut().reset(due);
+            }
+            self.alarm.as_mut().poll(cx).map(|()| None)
+        })
+        .await
+    }
+
+    /// Whether it was the client that spoilt the request.
+    pub fn has_lost_client(&self) -> bool {
+        self.asked.lost_client
+    }
+
+    /// The body, if the instance has surely read nothing of the request: it may close a connection that was
+    /// kept at the very moment, and then its kernel takes nothing more. A connection that is cut instead of
+    /// closed says nothing: what was read may not have been acknowledged yet.
+    pub fn unread(mut self) -> Option<Upload> {
+        let before = self.asked.before;
+        let was_not_taken = || {
+            let is_silent = !self.cut && self.inbox.unread().is_empty();
+            before > 0 && is_silent && acked(&self.stream).is_some_and(|acked| acked <= before)
+        };
+        let is_unread = self.sent == before || was_not_taken();
+        let (kept, _) = self.asked.kept.take().filter(|_| is_unread)?;
+        let rest = self.asked.upload.0.take().unwrap_or(Upload::Nothing);
+        Some(if kept.is_empty() { rest } else { Upload::Again(kept, Box::new(rest)) })
+    }
+
+    /// Sends what there is; ready when all of the request is on its way.
+    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
+        loop {
+            let mut waits = false;
+            while !waits && self.asked.upload.0.is_some() && self.out.has_room() {
+                match self.asked.poll_frame(cx)? {
+                    Poll::Pending => waits = true,
+                    Poll::Ready(Some(frame)) => self.out.frame(frame),
+                    Poll::Ready(None) => self.out.end(),
+                }
+            }
+            let flushed = ready!(self.out.poll_flush(&mut self.stream, cx, &mut self.sent));
+            flushed.map_err(|e| self.note(e))?;
+            match self.asked.upload.0 {
+                None => return Poll::Ready(Ok(())),
+                Some(_) if waits => return Poll::Pending,
+                Some(_) => {}
+            }
         }
-        let filled = ready!(pin!(self.stream.read_buf(&mut self.came)).poll(cx));
-        Poll::Ready(filled.map_err(|e| self.note(e)))
     }
 
     /// The system tells once that a connection was cut; after that it has ended, like any other.
@@ -261,283 +195,93 @@ impl Plain {
         e
     }
 
-    fn poll_answer(&mut self, cx: &mut Context<'_>) -> Poll<Result<Response<()>>> {
-        // It may refuse a long body before it has all of it, and close: then its answer counts.
-        let sending = self.poll_send(cx);
+    fn poll_answer(
+        &mut self,
+        cx: &mut Context<'_>,
+        hints: Option<&Connection>,
+    ) -> Poll<Result<Response>> {
+        // It may refuse a long body before it has all of it, and close: then its answer counts. Of a
+        // connection that has ended, all that came can be read, and then its end.
+        let unsent = match self.poll_send(cx) {
+            Poll::Ready(Err(e)) if self.asked.lost_client => return Poll::Ready(Err(e)),
+            Poll::Ready(Err(e)) => Some(e),
+            _ => None,
+        };
         loop {
-            while let Some(response) = self.head()? {
-                let is_interim = response.status().is_informational();
-                if !is_interim || response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            let unreadable = |why| Error::other(format!("its answer cannot be read: {why}"));
+            match self.inbox.response(self.asked.for_head).map_err(unreadable)? {
+                Some((mut response, _)) if response.is_interim() => {
+                    self.asked.interim += 1;
+                    if self.asked.interim > INTERIM_MAX {
+                        return Poll::Ready(Err(Error::other("its interim answers do not end")));
+                    }
+                    headers::incoming(&mut response);
+                    hints.inspect(|client| client.hint(&response));
+                    continue;
+                }
+                Some((response, stays)) => {
+                    (self.asked.stays, self.asked.kept) = (stays, None);
                     return Poll::Ready(Ok(response));
                 }
+                None => {}
             }
-            if self.came.len() >= HEAD_MAX {
-                return Poll::Ready(Err(broken("the head of its answer is too long")));
-            }
-            let count = match self.poll_fill(cx, HEAD_PIECE) {
-                // Of a connection that has ended, all that came can be read, and then its end.
-                Poll::Pending if matches!(&sending, Poll::Ready(Err(e)) if !is_ended(e)) => 0,
-                polled => ready!(polled)?,
-            };
-            if count == 0 {
-                let closed = || broken("it closed the connection before its answer was whole");
-                return Poll::Ready(Err(match sending {
-                    Poll::Ready(Err(e)) => e,
-                    _ => closed(),
-                }));
+            let filled = ready!(self.inbox.poll_fill(&mut self.stream, cx));
+            if filled.map_err(|e| self.note(e))? == 0 {
+                let closed =
+                    || Error::other("it closed the connection before its answer was whole");
+                return Poll::Ready(Err(unsent.unwrap_or_else(closed)));
             }
         }
     }
 
-    /// The head of an answer, once all of it has come.
-    fn head(&mut self) -> Result<Option<Response<()>>> {
-        let mut headers = [const { MaybeUninit::uninit() }; HEADERS_MAX];
-        let mut answer = httparse::Response::new(&mut []);
-        let config = httparse::ParserConfig::default();
-        let parsed =
-            config.parse_response_with_uninit_headers(&mut answer, &self.came, &mut headers);
-        let malformed = |e: httparse::Error| broken(&format!("its answer is no HTTP: {e}"));
-        let httparse::Status::Complete(length) = parsed.map_err(malformed)? else {
-            return Ok(None);
-        };
-        let begin = self.came.as_ptr() as usize;
-        let place = |header: &httparse::Header<'_>| {
-            let name = HeaderName::from_bytes(header.name.as_bytes()).map_err(Error::other)?;
-            let from = (header.value.as_ptr() as usize).wrapping_sub(begin);
-            Ok((name, from..from + header.value.len()))
-        };
-        let places = answer.headers.iter().map(place).collect::<Result<Vec<_>>>()?;
-        let status = StatusCode::from_u16(answer.code.unwrap_or_default()).map_err(Error::other)?;
-        let old = answer.version == Some(0);
-        let head = self.came.split_to(length).freeze();
-        let mut response = Response::new(());
-        *response.status_mut() = status;
-        *response.version_mut() = if old { Version::HTTP_10 } else { Version::HTTP_11 };
-        let headers = response.headers_mut();
-        headers.reserve(places.len());
-        for (name, place) in places {
-            // One without a value lies outside of the bytes.
-            let value = if place.is_empty() { Bytes::new() } else { head.slice(place) };
-            headers.append(name, HeaderValue::from_maybe_shared(value).map_err(Error::other)?);
+    /// Bytes that are left of the answer's body, if that is known.
+    pub fn length(&self) -> Option<u64> {
+        self.inbox.length()
+    }
+
+    /// The next piece of the answer's body.
+    pub fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>>>> {
+        // The request may still be on its way. If the instance does not take it, the answer is worth as much.
+        if !self.is_sent()
+            && let Poll::Ready(Err(_)) = self.poll_send(cx)
+        {
+            (self.out, self.asked.upload, self.asked.stays) = Default::default();
+            // It may wait for the rest. To say that none comes fails only on a connection that has ended.
+            let _ = Pin::new(&mut self.stream).poll_shutdown(cx);
         }
-        Ok(Some(response))
-    }
-}
-
-/// What is still to come of a body.
-#[derive(Debug)]
-enum Left {
-    Length(u64),
-    /// The line with a chunk's size; so much of it; the end of its line; what follows the last.
-    Size,
-    Chunk(u64),
-    ChunkEnd,
-    Trailers,
-    /// All until the connection ends.
-    UntilClosed,
-}
-
-/// The body of an answer, with the connection that it comes by.
-pub(crate) struct Download {
-    connection: Plain,
-    left: Left,
-    stays: bool,
-    /// Why no more will come, if that was not yet said.
-    broken: Option<Error>,
-}
-
-fn has_word(headers: &HeaderMap, word: &str) -> bool {
-    let values = headers.get_all(header::CONNECTION).iter().filter_map(|v| v.to_str().ok());
-    values.flat_map(|value| value.split(',')).any(|w| w.trim().eq_ignore_ascii_case(word))
-}
-
-impl Download {
-    /// Finds out how long it is (RFC 9112, section 6.3).
-    fn new(
-        connection: Plain,
-        mut parts: http::response::Parts,
-        asks_for_head: bool,
-    ) -> Result<Response<Download>> {
-        let headers = &mut parts.headers;
-        let empty = asks_for_head
-            || [StatusCode::NO_CONTENT, StatusCode::NOT_MODIFIED, StatusCode::SWITCHING_PROTOCOLS]
-                .contains(&parts.status);
-        let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter();
-        let left = match (codings.next(), headers.get(header::CONTENT_LENGTH)) {
-            _ if empty => Left::Length(0),
-            (Some(coding), length) => {
-                let plain = coding.as_bytes().eq_ignore_ascii_case(b"chunked");
-                if !plain || codings.next().is_some() {
-                    return Err(broken(
-                        "the Transfer-Encoding of its answer is not `chunked` alone",
-                    ));
-                }
-                if length.is_some() {
-                    headers.remove(header::CONTENT_LENGTH);
-                }
-                Left::Size
-            }
-            (None, Some(length)) => {
-                let alike = headers.get_all(header::CONTENT_LENGTH).iter().all(|l| l == length);
-                let digits = length.to_str().ok().filter(|l| l.bytes().all(|b| b.is_ascii_digit()));
-                let length = digits.and_then(|l| l.parse().ok()).filter(|_| alike);
-                Left::Length(length.ok_or_else(|| broken("its answer has no good Content-Length"))?)
-            }
-            (None, None) => Left::UntilClosed,
-        };
-        let stays = match parts.version {
-            Version::HTTP_10 => has_word(headers, "keep-alive"),
-            _ => !has_word(headers, "close"),
-        };
-        Ok(Response::from_parts(parts, Download { connection, left, stays, broken: None }))
+        self.inbox.poll_frame(&mut self.stream, cx)
     }
 
-    /// The connection, if it can take another request.
-    pub fn into_connection(self) -> Option<Plain> {
-        let c = &self.connection;
-        let done = self.is_end_stream() && c.upload.0.is_none() && c.out.is_empty();
-        (done && self.stays && c.came.is_empty()).then_some(self.connection)
+    fn is_sent(&self) -> bool {
+        self.asked.upload.0.is_none() && self.out.is_empty()
     }
 
-    /// The connection of an answer that changes the protocol.
-    pub fn switch(self) -> Plain {
-        self.connection
-    }
-
-    /// A piece of what came, of at most so many bytes.
-    fn piece(&mut self, most: u64) -> Bytes {
-        let count = most.min(self.connection.came.len() as u64) as usize;
-        self.connection.came.split_to(count).freeze()
-    }
-
-    /// What has come so far; `None`: more has to.
-    fn next(&mut self) -> Result<Option<Option<Frame<Bytes>>>> {
-        loop {
-            let came = &self.connection.came;
-            match self.left {
-                Left::Length(0) => return Ok(Some(None)),
-                _ if came.is_empty() => return Ok(None),
-                Left::Length(left) => {
-                    let piece = self.piece(left);
-                    self.left = Left::Length(left - piece.len() as u64);
-                    return Ok(Some(Some(Frame::data(piece))));
-                }
-                Left::UntilClosed => {
-                    return Ok(Some(Some(Frame::data(self.piece(u64::MAX)))));
-                }
-                Left::Size => match httparse::parse_chunk_size(came) {
-                    Ok(httparse::Status::Complete((line, size))) => {
-                        self.connection.came.advance(line);
-                        self.left = if size == 0 { Left::Trailers } else { Left::Chunk(size) };
-                    }
-                    Ok(_) if came.len() < LINE_MAX => return Ok(None),
-                    _ => return Err(broken("a chunk of its answer has no size")),
-                },
-                Left::Chunk(left) => {
-                    let piece = self.piece(left);
-                    let left = left - piece.len() as u64;
-                    self.left = if left == 0 { Left::ChunkEnd } else { Left::Chunk(left) };
-                    return Ok(Some(Some(Frame::data(piece))));
-                }
-                Left::ChunkEnd if came.len() < 2 => return Ok(None),
-                Left::ChunkEnd if came.starts_with(b"\r\n") => {
-                    self.connection.came.advance(2);
-                    self.left = Left::Size;
-                }
-                Left::ChunkEnd => {
-                    return Err(broken("a chunk of its answer is longer than its size"));
-                }
-                Left::Trailers => {
-                    let mut found = [httparse::EMPTY_HEADER; HEADERS_MAX];
-                    let parsed = httparse::parse_headers(came, &mut found).map_err(Error::other)?;
-                    let httparse::Status::Complete((length, found)) = parsed else {
-                        let more = came.len() < HEAD_MAX;
-                        return if more {
-                            Ok(None)
-                        } else {
-                            Err(broken("its trailers are too long"))
-                        };
-                    };
-                    let mut trailers = HeaderMap::new();
-                    for field in found {
-                        let name = HeaderName::from_bytes(field.name.as_bytes());
-                        let value = HeaderValue::from_bytes(field.value);
-                        trailers.append(name.map_err(Error::other)?, value.map_err(Error::other)?);
-                    }
-                    self.connection.came.advance(length);
-                    self.left = Left::Length(0);
-                    if !trailers.is_empty() {
-                        return Ok(Some(Some(Frame::trailers(trailers))));
-                    }
-                }
-            }
-        }
-    }
-}
-
-impl Download {
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>>>> {
-        // The request may still be on its way. If it cannot be sent, the answer is worth as much.
-        if let Poll::Ready(Err(_)) = self.connection.poll_send(cx) {
-            self.connection.out.clear();
-            self.connection.upload = Rest(None);
-            self.stays = false;
-        }
-        loop {
-            if let Some(next) = self.next()? {
-                return Poll::Ready(next.map(Ok));
-            }
-            if ready!(self.connection.poll_fill(cx, BODY_PIECE))? == 0 {
-                return Poll::Ready(match self.left {
-                    Left::UntilClosed => None,
-                    _ => Some(Err(broken("it closed the connection before its answer was whole"))),
-                });
-            }
-        }
-    }
-}
-
-impl Body for Download {
-    type Data = Bytes;
-    type Error = Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>>>> {
-        if let Some(why) = self.broken.take() {
-            return Poll::Ready(Some(Err(why)));
-        }
-        match self.poll_next(cx) {
-            // The client's connection will be closed at once. What came before is sent first.
-            Poll::Ready(Some(Err(why))) => {
-                self.broken = Some(why);
-                cx.waker().wake_by_ref();
-                Poll::Pending
-            }
-            polled => polled,
-        }
-    }
-
-    fn is_end_stream(&self) -> bool {
-        matches!(self.left, Left::Length(0))
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match self.left {
-            Left::Length(left) => SizeHint::with_exact(left),
-            _ => SizeHint::default(),
-        }
+    /// Whether it can take another request.
+    pub fn is_free(&self) -> bool {
+        let is_read = self.inbox.is_at_end() && self.inbox.unread().is_empty();
+        self.asked.stays && self.is_sent() && is_read
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use http::Request;
+    use crate::fields::Fields;
+    use http::{StatusCode, Version};
     use http_body_util::BodyExt;
-    use tokio::io::AsyncWriteExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
+
+    fn request(method: Method, length: u64) -> Request {
+        let (target, fields) = ("/a?b".to_owned(), Fields::of(&[("host", "x")]));
+        let (version, length) = (Version::HTTP_11, Some(length));
+        Request { method, target, authority: None, version, fields, length }
+    }
+
+    async fn ask(connection: &mut Plain, request: &Request, body: Upload) -> Result<Response> {
+        connection.ask(request, body);
+        connection.answer(Duration::from_secs(60), None).await.expect("it is in time")
+    }
 
     /// Asks a server that answers with these bytes, in pieces, and closes if it says so. The status, the
     /// body and the trailers; and whether the connection can be used again.
@@ -564,21 +308,17 @@ mod tests {
             }
             Ok::<_, Error>(String::from_utf8_lossy(&request[..count]).into_owned())
         });
-        let request = Request::builder().method(method).uri("/a?b").header("host", "x");
-        let (parts, ()) = request.body(()).map_err(Error::other)?.into_parts();
-        let head = Head::new(&parts, &Upload::Nothing);
-        let connection = Plain::new(TcpStream::connect(address).await?);
-        let answered = connection.ask(&head, Upload::Nothing).await.map_err(|e| e.why)?;
-        let status = answered.status();
-        let mut body = answered.into_body();
+        let mut connection = Plain::new(TcpStream::connect(address).await?);
+        let status = ask(&mut connection, &request(method, 0), Upload::Nothing).await?.status;
         let (mut bytes, mut trailers) = (Vec::new(), 0);
-        while let Some(frame) = body.frame().await {
+        while let Some(frame) = poll_fn(|cx| connection.poll_frame(cx)).await {
             match frame?.into_data() {
                 Ok(data) => bytes.extend(data),
                 Err(frame) => trailers += frame.into_trailers().map_or(0, |t| t.len()),
             }
         }
-        let stays = body.into_connection().is_some();
+        let stays = connection.is_free();
+        drop(connection);
         let request = server.await.map_err(Error::other)??;
         assert!(request.contains(" /a?b HTTP/1.1\r\nhost: x\r\n\r\n"), "{request}");
         Ok((status, bytes, trailers, stays))
@@ -639,21 +379,17 @@ mod tests {
             }
             Ok::<_, Error>(())
         });
-        let request = Request::post("/").header("host", "x").body(()).expect("a request");
-        let (parts, ()) = request.into_parts();
-        let head = Head::new(&parts, &Upload::Nothing);
-        let connection = Plain::new(TcpStream::connect(address).await.expect("it listens"));
-        let answered = connection.ask(&head, Upload::Nothing).await;
-        let connection = answered.map_err(|e| e.why).expect("an answer").into_body();
-        let connection = connection.into_connection().expect("it can be used again");
+        let mut connection = Plain::new(TcpStream::connect(address).await.expect("it listens"));
+        ask(&mut connection, &request(Method::POST, 0), Upload::Nothing).await.expect("an answer");
+        assert!(connection.is_free());
         if !reads {
             server.await.expect("no panic").expect("closed");
         }
         let body = Upload::Again([Bytes::from_static(b"hello")].into(), Box::new(Upload::Nothing));
-        match connection.ask(&head, body).await {
+        match ask(&mut connection, &request(Method::POST, 5), body).await {
             Ok(_) => (Ok(()), None),
-            Err(Unanswered { why, whole }) => {
-                let left = whole.map(|whole| whole.collect());
+            Err(why) => {
+                let left = connection.unread().map(|whole| whole.collect());
                 let left = match left {
                     Some(left) => Some(left.await.expect("a body").to_bytes().len()),
                     None => None,

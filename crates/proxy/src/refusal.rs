@@ -1,14 +1,14 @@
 //! Answers that the proxy gives itself. Each says who was asked, what was wrong and, where
 //! there is something, what to do; `Proxy-Status` (RFC 9209) says so to programs.
 
-use crate::headers::{GRPC_STATUS, GRPC_UNAVAILABLE};
+use crate::fields::Name;
+use crate::headers::GRPC_UNAVAILABLE;
+use crate::http1::Unreadable;
+use crate::message::Response;
 use bytes::Bytes;
-use http::header::{self, HeaderName, HeaderValue};
-use http::{Response, StatusCode};
+use http::StatusCode;
 use std::fmt::Write;
 use std::time::Duration;
-
-const PROXY_STATUS: HeaderName = HeaderName::from_static("proxy-status");
 
 /// Why a request has no answer from an instance.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -50,6 +50,26 @@ impl Refused {
         let words = format!("the request is malformed: {what}");
         let refused = Refused::new(StatusCode::BAD_REQUEST, "http_request_error", words);
         Refused { close: true, ..refused }
+    }
+
+    /// Its head cannot be read.
+    pub fn unreadable(why: Unreadable) -> Refused {
+        let refused = Refused::malformed(&why.to_string());
+        match why {
+            Unreadable::TooLong => {
+                Refused { status: StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, ..refused }
+            }
+            _ => refused,
+        }
+    }
+
+    /// It may be forwarded no more. A TRACE is not sent back: pages could read cookies by that.
+    pub fn last_stop(is_trace: bool) -> Refused {
+        let words = "Max-Forwards is 0, so no instance is asked".into();
+        match is_trace {
+            true => Refused::new(StatusCode::NOT_IMPLEMENTED, "http_request_denied", words),
+            false => Refused::new(StatusCode::OK, "", words),
+        }
     }
 
     /// The client asks again, there.
@@ -146,7 +166,7 @@ impl Refused {
     }
 
     /// As a call of gRPC has it: there is no status but its own.
-    pub fn into_grpc(self) -> Response<Bytes> {
+    pub fn for_grpc(&self) -> (Response, Bytes) {
         let plain = |b: u8| (b' '..=b'~').contains(&b) && b != b'%';
         let words = self.words.bytes().fold(String::from("synod proxy: "), |mut text, b| {
             if plain(b) {
@@ -156,30 +176,26 @@ impl Refused {
             }
             text
         });
-        let mut response = Response::new(Bytes::new());
-        let headers = response.headers_mut();
-        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-        headers.insert(GRPC_STATUS, HeaderValue::from_static(GRPC_UNAVAILABLE));
-        if let Ok(words) = HeaderValue::from_str(&words) {
-            headers.insert(HeaderName::from_static("grpc-message"), words);
-        }
-        response
+        let mut response = Response::new(StatusCode::OK);
+        response.fields.add(Name::ContentType, "application/grpc");
+        response.fields.add(Name::GrpcStatus, GRPC_UNAVAILABLE);
+        response.fields.add(Name::GrpcMessage, words);
+        (response, Bytes::new())
     }
 
-    pub fn into_response(self) -> Response<Bytes> {
-        let mut response = Response::new(Bytes::from(format!("synod proxy: {}\n", self.words)));
-        *response.status_mut() = self.status;
-        let headers = response.headers_mut();
-        let text = HeaderValue::from_static("text/plain; charset=utf-8");
-        headers.insert(header::CONTENT_TYPE, text);
-        if let Some(Ok(place)) = self.place.as_deref().map(HeaderValue::from_str) {
-            headers.insert(header::LOCATION, place);
-        } else if let Ok(value) = HeaderValue::from_str(&format!("synod; error={}", self.kind)) {
-            headers.insert(PROXY_STATUS, value);
+    pub fn for_http(&self) -> (Response, Bytes) {
+        let mut response = Response::new(self.status);
+        let fields = &mut response.fields;
+        fields.add(Name::ContentType, "text/plain; charset=utf-8");
+        if let Some(place) = &self.place {
+            fields.add(Name::Location, place);
+        }
+        if !self.kind.is_empty() {
+            fields.add(Name::ProxyStatus, format!("synod; error={}", self.kind));
         }
         if self.close {
-            headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+            fields.add(Name::Connection, "close");
         }
-        response
+        (response, format!("synod proxy: {}\n", self.words).into())
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::directory::Directory;
 use crate::listen::{accept, bind};
-use crate::names::{Way, answer};
+use crate::names::{Came, Way, answer};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -43,8 +43,9 @@ impl Names {
                     tokio::time::sleep(AGAIN_AFTER).await;
                     continue;
                 };
-                let turn = own.fetch_add(1, Relaxed);
-                if let Some(told) = answer(&services, &asked[..count], Way::Packet, turn) {
+                let came =
+                    Came { way: Way::Packet, to: address.ip(), turn: own.fetch_add(1, Relaxed) };
+                if let Some(told) = answer(&services, &asked[..count], came) {
                     services.front.names.inc();
                     let _ = socket.send_to(&told, from).await;
                 }
@@ -71,6 +72,7 @@ impl Names {
 }
 
 async fn serve(mut stream: TcpStream, directory: &Directory, turns: &AtomicU64) -> io::Result<()> {
+    let to = stream.local_addr()?.ip();
     loop {
         let question = async {
             let length = stream.read_u16().await?;
@@ -79,8 +81,8 @@ async fn serve(mut stream: TcpStream, directory: &Directory, turns: &AtomicU64) 
             Ok::<_, io::Error>(asked)
         };
         let asked = tokio::time::timeout(SILENT_FOR, question).await??;
-        let turn = turns.fetch_add(1, Relaxed);
-        let Some(told) = answer(directory, &asked, Way::Stream, turn) else { return Ok(()) };
+        let came = Came { way: Way::Stream, to, turn: turns.fetch_add(1, Relaxed) };
+        let Some(told) = answer(directory, &asked, came) else { return Ok(()) };
         directory.front.names.inc();
         let length = u16::try_from(told.len()).map_err(io::Error::other)?;
         let message = [&length.to_be_bytes()[..], &told].concat();

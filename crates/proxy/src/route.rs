@@ -1,5 +1,7 @@
 //! Which service a request is for.
 
+use std::collections::BTreeMap;
+
 /// What a host ends with whose rest names a service.
 const SUFFIX: &str = ".service.synod";
 
@@ -13,17 +15,22 @@ pub(crate) struct Route {
 
 /// Finds the service by the host (`web` or `web.service.synod`) or, if that names none, by
 /// the first part of the path. `Err`: what the request seems to name, if anything.
+/// `capitalized` has the names with capitals, by what they are without.
 pub(crate) fn route(
     host: Option<&str>,
     path: &str,
     exists: impl Fn(&str) -> bool,
+    capitalized: &BTreeMap<String, String>,
 ) -> Result<Route, Option<String>> {
     let host = host.map(without_port).unwrap_or_default();
     let host = host.strip_suffix('.').unwrap_or(host);
     let by_host = |name: &str| {
         let as_it_is = exists(name).then(|| name.to_owned());
         // Hosts are the same in upper and lower case.
-        let service = as_it_is.or_else(|| Some(name.to_ascii_lowercase()).filter(|n| exists(n)));
+        let service = as_it_is.or_else(|| {
+            let small = name.to_ascii_lowercase();
+            if exists(&small) { Some(small) } else { capitalized.get(&small).cloned() }
+        });
         service.map(|service| Route { service, prefix: 0 })
     };
     let at = host.len().saturating_sub(SUFFIX.len());
@@ -56,7 +63,9 @@ mod tests {
 
     fn find(host: &str, path: &str) -> Result<(String, usize), Option<String>> {
         let exists = |name: &str| ["web", "api.example.com", "Shop"].contains(&name);
-        route(Some(host).filter(|h| !h.is_empty()), path, exists).map(|r| (r.service, r.prefix))
+        let capitalized = [("shop".to_owned(), "Shop".to_owned())].into();
+        route(Some(host).filter(|h| !h.is_empty()), path, exists, &capitalized)
+            .map(|r| (r.service, r.prefix))
     }
 
     #[test]
@@ -71,6 +80,9 @@ mod tests {
             assert_eq!(find(host, "/web"), web(4), "{host}");
         }
         assert_eq!(find("x", "/Shop/"), Ok(("Shop".into(), 5)));
+        for host in ["shop", "SHOP:80", "shop.service.synod"] {
+            assert_eq!(find(host, "/"), Ok(("Shop".into(), 0)), "{host}");
+        }
     }
 
     #[test]
@@ -79,6 +91,6 @@ mod tests {
         assert_eq!(find("x", "*"), Err(None));
         assert_eq!(find("x", "/webs/"), Err(Some("webs".into())));
         // The host says which service it means: the path is that service's own.
-        assert_eq!(find("shop.service.synod", "/web"), Err(Some("shop".into())));
+        assert_eq!(find("cart.service.synod", "/web"), Err(Some("cart".into())));
     }
 }

@@ -28,6 +28,19 @@ pub struct Settings {
     pub behind_another: bool,
     /// What the names of services end with, for DNS: `web.service.DOMAIN`.
     pub domain: String,
+    /// What Consul's clients may call this cluster. It calls itself by the first.
+    pub datacenters: Vec<String>,
+}
+
+impl Settings {
+    /// Whether that is a name of this cluster.
+    pub(crate) fn is_here(&self, datacenter: &str) -> bool {
+        self.datacenters.iter().any(|own| own.eq_ignore_ascii_case(datacenter))
+    }
+
+    pub(crate) fn datacenter(&self) -> &str {
+        self.datacenters.first().map_or("", String::as_str)
+    }
 }
 
 impl Default for Settings {
@@ -41,6 +54,8 @@ impl Default for Settings {
             tls: None,
             behind_another: false,
             domain: "synod".into(),
+            // The second is in the settings of all who never gave Consul another.
+            datacenters: vec!["synod".into(), "dc1".into()],
         }
     }
 }

@@ -75,7 +75,7 @@ pub(crate) struct Target {
     pub name: String,
     address: String,
     clock: Clock,
-    idle: Mutex<Vec<(Plain, Tick)>>,
+    idle: Mutex<Vec<(Box<Plain>, Tick)>>,
     /// Whoever makes one lets the others wait, so that they share it.
     calls: tokio::sync::Mutex<Vec<Shared>>,
     /// When it answered last.
@@ -124,13 +124,13 @@ impl Target {
         self.answered.load(Relaxed) > then.0
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<(Plain, Tick)>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<(Box<Plain>, Tick)>> {
         // Nothing is left half done if a thread panics: the list is always whole.
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The connection that was in use last, if it can be used again.
-    pub fn idle(&self, repeatable: bool) -> Option<Plain> {
+    pub fn idle(&self, repeatable: bool) -> Option<Box<Plain>> {
         let fresh = FRESH_MS.min(self.closes_after.load(Relaxed) / FRESH_PART);
         let within = if repeatable { IDLE_MS } else { fresh };
         let now = self.clock.now();
@@ -197,7 +197,7 @@ impl Target {
     }
 
     /// Keeps a connection whose answer has come to its end for the next request.
-    pub fn keep(&self, connection: Plain) {
+    pub fn keep(&self, connection: Box<Plain>) {
         let mut idle = self.lock();
         if idle.len() < IDLE_MAX && !self.rests.load(Relaxed) {
             idle.push((connection, self.clock.now()));

@@ -1,10 +1,12 @@
 //! Connections that go on as something else than HTTP: bytes go both ways as they come.
 
-use crate::body::Pace;
 use crate::client_side::{ClientSide, Watched};
 use crate::directory::Directory;
-use crate::exchange::{Routing, find, refused};
+use crate::exchange::{find, refused};
+use crate::http1::Inbox;
+use crate::plain::Plain;
 use crate::refusal::Refused;
+use crate::routing::Routing;
 use crate::service::{Place, Visit};
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -13,6 +15,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 /// What is read at once, and the most that is held of each direction, bytes.
@@ -42,12 +45,29 @@ async fn carried(
     let visit = service.enter().map_err(|refusal| refused(&service, refusal))?;
     let key = client.key();
     let mut attempts = Vec::new();
-    let pace = Pace::new(directory.clock);
-    let mut errand = Routing::new(directory, &service, key, pace, &mut attempts);
-    let (instance, place) = errand.connect().await?;
+    let (instance, place) = Routing::new(directory, &service, key, &mut attempts).connect().await?;
     let open = Open { place, _visit: visit, news: directory.news() };
-    tunnel(stream, instance, client, directory.settings.times.tunnel, open).await;
+    let ways = Default::default();
+    tunnel(stream, instance, ways, client, directory.settings.times.tunnel, open).await;
     Ok(())
+}
+
+/// An instance has agreed to go on with another protocol.
+pub(crate) struct Switched {
+    pub instance: Box<Plain>,
+    pub idle: Duration,
+    pub open: Open,
+}
+
+impl Switched {
+    /// With a client that knows it, and may have said more already.
+    pub async fn tunnel(self, client: Watched, said: Inbox) {
+        let (told, instance) = self.instance.into_bytes();
+        let ways =
+            [said, told].map(|first| Way { held: first.unread().to_vec(), ..Way::default() });
+        let side = client.client.clone();
+        tunnel(client, instance, ways, &side, self.idle, self.open).await;
+    }
 }
 
 /// What stays open while a tunnel lasts.
@@ -60,14 +80,14 @@ pub(crate) struct Open {
 
 /// Until both sides have said all, one is gone, nothing has moved for too long, or the instance
 /// has lost the office. A side that says no more still hears the other.
-pub(crate) async fn tunnel(
-    mut client: impl AsyncRead + AsyncWrite + Unpin,
-    mut instance: impl AsyncRead + AsyncWrite + Unpin,
+async fn tunnel(
+    mut client: Watched,
+    mut instance: TcpStream,
+    [mut there, mut back]: [Way; 2],
     side: &ClientSide,
     idle: Duration,
     open: Open,
 ) {
-    let (mut there, mut back) = (Way::default(), Way::default());
     let copied = poll_fn(|cx| {
         let there = there.poll(cx, &mut client, &mut instance)?;
         let back = back.poll(cx, &mut instance, &mut client)?;

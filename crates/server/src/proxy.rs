@@ -82,6 +82,10 @@ pub struct ProxyArgs {
     /// What these names end with instead of `synod`: one word, `consul` say
     #[arg(long, default_value = "synod", value_name = "WORD", value_parser = label)]
     dns_domain: String,
+    /// The datacenter that this cluster is for Consul's clients, in DNS and at the pages [default: synod, and
+    /// dc1 is taken for it]
+    #[arg(long, value_name = "WORD", value_parser = label)]
+    datacenter: Option<String>,
     /// How much is logged, to standard error
     #[arg(long, env = "SYNOD_LOG_LEVEL", default_value = "info", value_name = "LEVEL")]
     log_level: String,
@@ -110,10 +114,13 @@ pub fn run(args: ProxyArgs) -> Outcome {
         node::end_with_parent();
     }
     allow_descriptors();
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .map_err(|e| format!("cannot start a runtime: {e}"))?;
+    // A single processor needs nothing of what shares work between several.
+    let mut builder = match std::thread::available_parallelism().map_or(1, usize::from) {
+        1 => tokio::runtime::Builder::new_current_thread(),
+        _ => tokio::runtime::Builder::new_multi_thread(),
+    };
+    let runtime =
+        builder.enable_all().build().map_err(|e| format!("cannot start a runtime: {e}"))?;
     runtime.block_on(serve(args))
 }
 
@@ -152,6 +159,7 @@ async fn serve(args: ProxyArgs) -> Outcome {
         tls: own.map(Tls::open).transpose()?,
         behind_another: args.proxy_protocol,
         domain: args.dns_domain,
+        datacenters: args.datacenter.map_or(Settings::default().datacenters, |own| vec![own]),
     });
     let _names = names(args.dns.as_deref(), &directory).await?;
     let opened = args.register.map(|dir| Registered::open(&dir, &client, &args.members.endpoints));

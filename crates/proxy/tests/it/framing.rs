@@ -38,8 +38,7 @@ async fn what_can_be_read_in_two_ways_is_refused_and_the_connection_closed() {
     assert!(a.seen().is_empty(), "{:?}", a.seen());
 }
 
-/// RFC 9112 (section 6.3) lets a server go by the encoding if there is a length besides. The
-/// HTTP library does so before the proxy sees the request.
+/// RFC 9112 (section 6.3) lets a server go by the encoding if there is a length besides.
 #[tokio::test]
 async fn of_a_length_and_an_encoding_only_the_encoding_goes_on() {
     let a = Web::plain("a").await;
@@ -108,19 +107,123 @@ async fn chunks_and_trailers_go_through() {
     assert_eq!(split(&old), (200, "hi".into()), "{old}");
 }
 
+/// An instance that says this at the sight of each head, and counts all that it gets.
+async fn at_the_head(says: &'static str) -> (Web, Arc<AtomicUsize>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let mut web = Web::plain("a").await;
+    web.address = listener.local_addr().expect("an address");
+    let got = Arc::new(AtomicUsize::new(0));
+    let count = got.clone();
+    tokio::spawn(async move {
+        let (mut stream, _) = listener.accept().await.expect("a connection");
+        let mut piece = [0; 4096];
+        let length = stream.read(&mut piece).await.expect("a request");
+        assert!(piece[..length].ends_with(b"\r\n\r\n"), "a head alone");
+        stream.write_all(says.as_bytes()).await.expect("sent");
+        while let Ok(length @ 1..) = stream.read(&mut piece).await {
+            if count.fetch_add(length, SeqCst) == 0 {
+                let _ = stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await;
+            }
+        }
+    });
+    (web, got)
+}
+
+const ASKS_FIRST: &str =
+    "POST / HTTP/1.1\r\nHost: web\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n";
+
 #[tokio::test]
-async fn a_client_that_asks_first_is_told_to_go_on() {
+async fn a_client_that_asks_first_is_told_to_go_on_once_also_if_the_instance_says_nothing() {
+    for says in ["HTTP/1.1 100 Continue\r\n\r\n", ""] {
+        let (a, got) = at_the_head(says).await;
+        let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
+        let mut stream = TcpStream::connect(proxy.address()).await.expect("a connection");
+        stream.write_all(ASKS_FIRST.as_bytes()).await.expect("sent");
+        let mut buffer = String::new();
+        let go_on = message(&mut stream, &mut buffer).await.expect("an answer");
+        assert_eq!(go_on, "HTTP/1.1 100 Continue\r\n\r\n");
+        stream.write_all(b"hi").await.expect("sent");
+        assert_eq!(split(&message(&mut stream, &mut buffer).await.expect("an answer")).0, 204);
+        assert_eq!(got.load(SeqCst), 2);
+    }
+}
+
+#[tokio::test]
+async fn an_instance_that_refuses_by_the_head_gets_no_body() {
+    let (a, got) = at_the_head("HTTP/1.1 413 Too Large\r\nContent-Length: 0\r\n\r\n").await;
+    let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
+    let answer = wire(proxy.address(), ASKS_FIRST).await;
+    assert!(
+        answer.starts_with("HTTP/1.1 413 ") && answer.contains("connection: close"),
+        "{answer}"
+    );
+    assert_eq!(got.load(SeqCst), 0);
+}
+
+#[tokio::test]
+async fn early_hints_and_the_protocol_that_is_required_are_passed_on() {
+    let says = "HTTP/1.1 103 Early Hints\r\nLink: </a.css>\r\n\r\nHTTP/1.1 426 Upgrade Required\r\n\
+                Upgrade: websocket\r\nConnection: upgrade\r\nContent-Length: 0\r\n\r\n";
+    let a = Web::start("a", move |_| Reply::Raw(says.into())).await;
+    let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
+    let ask = |minor| format!("GET / HTTP/1.{minor}\r\nHost: web\r\nConnection: close\r\n\r\n");
+    let answer = wire(proxy.address(), &ask(1)).await;
+    let hint = "HTTP/1.1 103 Early Hints\r\nlink: </a.css>\r\n\r\nHTTP/1.1 426 ";
+    assert!(answer.starts_with(hint) && answer.contains("\r\nupgrade: websocket\r\n"), "{answer}");
+    // HTTP/1.0 knows no interim answers.
+    assert_eq!(split(&wire(proxy.address(), &ask(0)).await).0, 426);
+}
+
+#[tokio::test]
+async fn max_forwards_counts_the_proxy() {
     let a = Web::plain("a").await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
-    let mut stream = TcpStream::connect(proxy.address()).await.expect("a connection");
-    let head = "POST / HTTP/1.1\r\nHost: web\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n";
-    stream.write_all(head.as_bytes()).await.expect("sent");
-    let mut buffer = String::new();
-    let go_on = message(&mut stream, &mut buffer).await.expect("an answer");
-    assert!(go_on.starts_with("HTTP/1.1 100 "), "{go_on}");
-    stream.write_all(b"hi").await.expect("sent");
-    assert_eq!(split(&message(&mut stream, &mut buffer).await.expect("an answer")).0, 200);
-    assert!(a.seen()[0].ends_with("\r\n\r\nhi"), "{:?}", a.seen());
+    for (method, left, status, seen) in [
+        ("OPTIONS", 0, 200, None),
+        ("TRACE", 0, 501, None),
+        ("OPTIONS", 3, 200, Some("max-forwards: 2\r\n")),
+        ("GET", 0, 200, Some("max-forwards: 0\r\n")),
+    ] {
+        let before = a.seen().len();
+        let request = format!(
+            "{method} / HTTP/1.1\r\nHost: web\r\nMax-Forwards: {left}\r\nConnection: close\r\n\r\n"
+        );
+        assert_eq!(split(&wire(proxy.address(), &request).await).0, status, "{method}");
+        let got = a.seen().get(before).cloned();
+        assert_eq!(got.is_some(), seen.is_some(), "{method} {left}");
+        assert!(got.unwrap_or_default().contains(seen.unwrap_or_default()), "{method} {left}");
+    }
+}
+
+/// Five failures in a row would leave an instance out.
+#[tokio::test]
+async fn a_client_that_spoils_its_chunks_is_told_so_and_no_instance_is_blamed() {
+    let all = [Web::plain("a").await, Web::plain("b").await];
+    let (proxy, _directory) =
+        proxy(Settings::default(), all.iter().map(|web| web.instance("web")).collect()).await;
+    for _ in 0..12 {
+        let request =
+            "POST / HTTP/1.1\r\nHost: web\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\nx\r\n";
+        let (status, words) = split(&wire(proxy.address(), request).await);
+        assert!(status == 400 && words.contains("a chunk has no size"), "{status} {words}");
+    }
+    for _ in 0..2 {
+        assert_eq!(crate::web::get(proxy.address(), "web", "/").await.0, 200);
+    }
+    assert_eq!(all.map(|web| web.seen().len()), [1, 1]);
+}
+
+#[tokio::test]
+async fn a_client_of_http_1_0_keeps_its_connection_if_it_says_so() {
+    let a = Web::plain("a").await;
+    let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
+    let two = "GET /web HTTP/1.0\r\nConnection: Keep-Alive\r\n\r\nGET /web HTTP/1.0\r\n\r\n";
+    let answers = wire(proxy.address(), two).await;
+    let (first, second) = answers.split_once("\r\n\r\na").expect("two answers");
+    assert!(
+        first.contains("connection: keep-alive") && second.contains("connection: close"),
+        "{answers}"
+    );
 }
 
 #[tokio::test]

@@ -340,12 +340,29 @@ fn commands_and_transactions() {
     run("txn", &seeds, entries::txn);
 }
 
-/// Each watch or lease that a client may ask for, on its stream and as JSON.
+#[test]
+fn messages_of_http_1_1() {
+    let chunks =
+        "Transfer-Encoding: chunked\r\n\r\n2;a=b\r\nhi\r\nA\r\n0123456789\r\n0\r\nX: 1\r\n\r\n";
+    let seeds = [
+        "GET /a?b HTTP/1.1\r\nHost: x\r\n\r\nOPTIONS * HTTP/1.0\nConnection: keep-alive\n\n"
+            .to_owned(),
+        "PUT http://x:80/a HTTP/1.1\r\nContent-Length: 5\r\n\r\nhelloGET / HTTP/1.1\r\n\r\n"
+            .to_owned(),
+        format!("POST / HTTP/1.1\r\nHost: x\r\n{chunks}GET / HTTP/1.1\r\n\r\n"),
+        format!("HTTP/1.1 103 Early Hints\r\nLink: x\r\n\r\nHTTP/1.1 200 OK\r\n{chunks}"),
+        "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nokHTTP/1.0 404 Gone\r\n\r\nthe rest"
+            .to_owned(),
+    ];
+    run("http1", &seeds.map(String::into_bytes), entries::http1);
+}
+
 #[test]
 fn requests_of_zookeepers_clients() {
     run("zookeeper", &crate::zookeeper::requests(), entries::zookeeper);
 }
 
+/// Each watch or lease that a client may ask for, on its stream and as JSON.
 #[test]
 fn streams_and_json() {
     use pb::watch_request::RequestUnion;

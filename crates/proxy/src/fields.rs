@@ -1,0 +1,312 @@
+//! The header fields of a message, kept as the lines that HTTP/1.1 sends.
+//!
+//! **Why not a `HeaderMap`**: most fields only pass through. A map hashes each name and gives each value a
+//! buffer, which costs more than all else that is done with a request.
+//!
+//! **Invariants**
+//! - A line is `name: value\r\n` with its name in lower case. Neither part has a line's end in it: they come
+//!   from a parser, or from this crate.
+//! - `present` has the name of each line that has a known one.
+
+use http::{HeaderMap, HeaderName, HeaderValue};
+use std::ops::Range;
+
+macro_rules! names {
+    ($($name:ident $text:literal,)*) => {
+        /// The names that the proxy looks at or writes.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        pub(crate) enum Name {
+            $($name,)*
+        }
+
+        impl Name {
+            fn of(text: &[u8]) -> Option<Name> {
+                match text {
+                    $($text => Some(Name::$name),)*
+                    _ => None,
+                }
+            }
+
+            fn text(self) -> &'static [u8] {
+                match self {
+                    $(Name::$name => $text,)*
+                }
+            }
+        }
+    };
+}
+
+names! {
+    Accept b"accept",
+    CdnLoop b"cdn-loop",
+    Connection b"connection",
+    ContentLength b"content-length",
+    ContentType b"content-type",
+    Cookie b"cookie",
+    Date b"date",
+    Expect b"expect",
+    Forwarded b"forwarded",
+    ForwardedFor b"x-forwarded-for",
+    ForwardedHost b"x-forwarded-host",
+    ForwardedPrefix b"x-forwarded-prefix",
+    ForwardedProto b"x-forwarded-proto",
+    GrpcMessage b"grpc-message",
+    GrpcStatus b"grpc-status",
+    Host b"host",
+    Http2Settings b"http2-settings",
+    KeepAlive b"keep-alive",
+    Location b"location",
+    MaxForwards b"max-forwards",
+    ProxyAuthenticate b"proxy-authenticate",
+    ProxyAuthorization b"proxy-authorization",
+    ProxyConnection b"proxy-connection",
+    ProxyStatus b"proxy-status",
+    RealIp b"x-real-ip",
+    RequestId b"x-request-id",
+    Te b"te",
+    TransferEncoding b"transfer-encoding",
+    Upgrade b"upgrade",
+}
+
+/// Some of them.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Names(u32);
+
+impl Names {
+    pub const fn of(mut names: &[Name]) -> Names {
+        let mut bits = 0;
+        while let [first, rest @ ..] = names {
+            bits |= 1 << *first as u32;
+            names = rest;
+        }
+        Names(bits)
+    }
+
+    pub const fn and(self, other: Names) -> Names {
+        Names(self.0 | other.0)
+    }
+
+    fn meets(self, other: Names) -> bool {
+        self.0 & other.0 != 0
+    }
+}
+
+impl From<Name> for Names {
+    fn from(name: Name) -> Names {
+        Names(1 << name as u32)
+    }
+}
+
+/// Where a line stands in the text.
+struct Line {
+    /// Its name; none if that is not known.
+    name: Names,
+    from: usize,
+    value: Range<usize>,
+}
+
+/// Room for what the proxy adds to a message: lines, and their bytes.
+const MORE: (usize, usize) = (8, 224);
+
+/// See the file's header.
+#[derive(Default)]
+pub(crate) struct Fields {
+    /// It may have lines that were removed.
+    text: Vec<u8>,
+    lines: Vec<Line>,
+    present: Names,
+}
+
+impl Fields {
+    /// Those that a parser has found in so many bytes.
+    pub fn parsed(found: &[httparse::Header<'_>], bytes: usize) -> Fields {
+        let mut fields = Fields {
+            text: Vec::with_capacity(bytes + MORE.1),
+            lines: Vec::with_capacity(found.len() + MORE.0),
+            present: Names::default(),
+        };
+        found.iter().for_each(|field| fields.push(field.name.as_bytes(), field.value));
+        fields
+    }
+
+    pub fn from_map(map: &HeaderMap) -> Fields {
+        let mut fields = Fields::default();
+        map.iter().for_each(|(name, value)| fields.push(name.as_ref(), value.as_bytes()));
+        fields
+    }
+
+    /// Without what a map does not take: no parser lets such a field pass.
+    pub fn to_map(&self) -> HeaderMap {
+        let pair = |line: &Line| {
+            let name = HeaderName::from_lowercase(self.name_of(line)).ok()?;
+            Some((name, HeaderValue::from_bytes(self.value_of(line)).ok()?))
+        };
+        self.lines.iter().filter_map(pair).collect()
+    }
+
+    fn name_of(&self, line: &Line) -> &[u8] {
+        &self.text[line.from..line.value.start - 2]
+    }
+
+    fn value_of(&self, line: &Line) -> &[u8] {
+        &self.text[line.value.clone()]
+    }
+
+    fn push(&mut self, name: &[u8], value: &[u8]) {
+        let from = self.text.len();
+        self.text.extend(name.iter().map(u8::to_ascii_lowercase));
+        let name = Name::of(&self.text[from..]).map(Names::from).unwrap_or_default();
+        self.end_line(name, from, |text| text.extend_from_slice(value));
+    }
+
+    /// Behind the name that stands at `from`.
+    fn end_line(&mut self, name: Names, from: usize, value: impl FnOnce(&mut Vec<u8>)) {
+        self.text.extend_from_slice(b": ");
+        let begin = self.text.len();
+        value(&mut self.text);
+        self.lines.push(Line { name, from, value: begin..self.text.len() });
+        self.text.extend_from_slice(b"\r\n");
+        self.present = self.present.and(name);
+    }
+
+    /// One more line, beside others of this name.
+    pub fn add(&mut self, name: Name, value: impl AsRef<[u8]>) {
+        let from = self.text.len();
+        self.text.extend_from_slice(name.text());
+        self.end_line(name.into(), from, |text| text.extend_from_slice(value.as_ref()));
+    }
+
+    /// One more line, with the first value of another name.
+    pub fn copy(&mut self, of: Name, to: Name) {
+        let Some(value) = self.all(of).next().map(|line| line.value.clone()) else { return };
+        let from = self.text.len();
+        self.text.extend_from_slice(to.text());
+        self.end_line(to.into(), from, |text| text.extend_from_within(value));
+    }
+
+    /// The only line of this name.
+    pub fn set(&mut self, name: Name, value: impl AsRef<[u8]>) {
+        self.remove(name);
+        self.add(name, value);
+    }
+
+    pub fn has(&self, names: impl Into<Names>) -> bool {
+        self.present.meets(names.into())
+    }
+
+    fn all(&self, name: Name) -> impl Iterator<Item = &Line> {
+        let lines = if self.has(name) { &self.lines[..] } else { &[] };
+        lines.iter().filter(move |line| line.name.meets(name.into()))
+    }
+
+    pub fn values(&self, name: Name) -> impl Iterator<Item = &[u8]> {
+        self.all(name).map(|line| self.value_of(line))
+    }
+
+    /// The first value.
+    pub fn get(&self, name: Name) -> Option<&[u8]> {
+        self.values(name).next()
+    }
+
+    /// The same, if it is text.
+    pub fn text(&self, name: Name) -> Option<&str> {
+        str::from_utf8(self.get(name)?).ok()
+    }
+
+    /// The first value of any name.
+    pub fn named(&self, name: &HeaderName) -> Option<&[u8]> {
+        let line = self.lines.iter().find(|line| self.name_of(line) == name.as_str().as_bytes());
+        line.map(|line| self.value_of(line))
+    }
+
+    /// The members of a list, which may stand in several lines.
+    pub fn words(&self, name: Name) -> impl Iterator<Item = &[u8]> {
+        self.values(name).flat_map(|value| value.split(|b| *b == b',')).map(<[u8]>::trim_ascii)
+    }
+
+    /// Whether a list has this member, in whatever letters.
+    pub fn has_word(&self, name: Name, word: &str) -> bool {
+        self.has(name) && self.words(name).any(|own| own.eq_ignore_ascii_case(word.as_bytes()))
+    }
+
+    pub fn remove(&mut self, names: impl Into<Names>) {
+        let names = names.into();
+        if self.has(names) {
+            self.lines.retain(|line| !line.name.meets(names));
+            self.present.0 &= !names.0;
+        }
+    }
+
+    /// Removes the lines whose names a list has, but for those that stay.
+    pub fn remove_listed(&mut self, list: Name, stay: Names) {
+        let usual = |word: &&[u8]| matches!(*word, b"keep-alive" | b"close");
+        let listed = self.words(list).filter(|word| !usual(word)).map(<[u8]>::to_ascii_lowercase);
+        let mut listed: Vec<Vec<u8>> = listed.collect();
+        if listed.is_empty() {
+            return;
+        }
+        listed.sort_unstable();
+        let mut lines = std::mem::take(&mut self.lines);
+        lines.retain(|line| {
+            let name = self.name_of(line);
+            line.name.meets(stay) || listed.binary_search_by(|word| word[..].cmp(name)).is_err()
+        });
+        self.present = lines.iter().fold(Names::default(), |all, line| all.and(line.name));
+        self.lines = lines;
+    }
+
+    /// All lines, without the empty one behind them.
+    pub fn write(&self, out: &mut Vec<u8>) {
+        // Most stand next to one another.
+        let mut run = 0..0;
+        for line in &self.lines {
+            if line.from != run.end {
+                out.extend_from_slice(&self.text[run]);
+                run = line.from..line.from;
+            }
+            run.end = line.value.end + 2;
+        }
+        out.extend_from_slice(&self.text[run]);
+    }
+}
+
+#[cfg(test)]
+impl Fields {
+    pub fn of(pairs: &[(&str, &str)]) -> Fields {
+        let mut fields = Fields::default();
+        pairs.iter().for_each(|(name, value)| fields.push(name.as_bytes(), value.as_bytes()));
+        fields
+    }
+
+    pub fn written(&self) -> String {
+        let mut out = Vec::new();
+        self.write(&mut out);
+        String::from_utf8_lossy(&out).into_owned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_keep_their_order_and_lose_their_capitals() {
+        let mut fields = Fields::of(&[("Host", "X"), ("A", "1"), ("TE", "a, B"), ("te", "c")]);
+        assert!(fields.has_word(Name::Te, "b") && fields.has_word(Name::Te, "C"));
+        fields.copy(Name::Host, Name::ForwardedHost);
+        fields.set(Name::Te, "");
+        assert_eq!(fields.written(), "host: X\r\na: 1\r\nx-forwarded-host: X\r\nte: \r\n");
+        assert_eq!(Fields::from_map(&fields.to_map()).written(), fields.written());
+        assert_eq!(fields.named(&HeaderName::from_static("a")), Some(&b"1"[..]));
+    }
+
+    #[test]
+    fn a_list_removes_what_it_names() {
+        let list = ("connection", "close, A,host , Date");
+        let mut fields = Fields::of(&[("host", "x"), ("a", "1"), ("date", "2"), list, ("b", "3")]);
+        fields.remove_listed(Name::Connection, Name::Host.into());
+        assert!(!fields.has(Name::Date) && fields.has(Name::Connection));
+        fields.remove(Name::Connection);
+        assert_eq!(fields.written(), "host: x\r\nb: 3\r\n");
+    }
+}

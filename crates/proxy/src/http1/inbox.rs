@@ -1,0 +1,382 @@
+//! What comes on a connection: heads, and the bodies behind them.
+//!
+//! **Invariants**
+//! - A head is read only when the body before it has ended.
+//! - What two programs could read in two ways is not read at all, and nothing behind it is.
+//! - How the bytes were cut into pieces changes nothing but the pieces of a body.
+
+use crate::fields::{Fields, Name};
+use crate::message::{Request, Response};
+use bytes::{Buf, Bytes, BytesMut};
+use http::{Method, StatusCode, Uri, Version};
+use http_body::Frame;
+use httparse::Status;
+use std::mem::MaybeUninit;
+use std::pin::pin;
+use std::task::{Context, Poll, ready};
+use std::{fmt, io};
+use tokio::io::{AsyncRead, AsyncReadExt};
+
+/// Longest head, and longest trailers, bytes.
+pub(crate) const HEAD_MAX: usize = 64 << 10;
+const FIELDS_MAX: usize = 128;
+/// Longest line with the size of a chunk.
+const LINE_MAX: usize = 4 << 10;
+/// Room for what is read at once: of a head, and of a body.
+const HEAD_PIECE: usize = 8 << 10;
+const BODY_PIECE: usize = 64 << 10;
+
+/// Why a message is not read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Unreadable {
+    Syntax(httparse::Error),
+    TooLong,
+    Because(&'static str),
+}
+
+use Unreadable::Because;
+
+impl fmt::Display for Unreadable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Unreadable::Syntax(e) => write!(f, "it is no HTTP: {e}"),
+            Unreadable::TooLong => {
+                write!(
+                    f,
+                    "it has more than {FIELDS_MAX} headers, or {} KiB of them",
+                    HEAD_MAX >> 10
+                )
+            }
+            Because(why) => f.write_str(why),
+        }
+    }
+}
+
+impl From<httparse::Error> for Unreadable {
+    fn from(e: httparse::Error) -> Unreadable {
+        match e {
+            httparse::Error::TooManyHeaders => Unreadable::TooLong,
+            e => Unreadable::Syntax(e),
+        }
+    }
+}
+
+impl From<Unreadable> for io::Error {
+    fn from(why: Unreadable) -> io::Error {
+        io::Error::new(io::ErrorKind::InvalidData, why.to_string())
+    }
+}
+
+/// What is still to come of a body.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+enum Left {
+    #[default]
+    Nothing,
+    Length(u64),
+    /// The line with a chunk's size; so much of it; the end of its line; what follows the last.
+    Size,
+    Chunk(u64),
+    ChunkEnd,
+    Trailers,
+    /// All until the connection ends.
+    UntilClosed,
+    /// Nobody knows where it ends.
+    Broken,
+}
+
+/// See the file's header.
+#[derive(Default)]
+pub(crate) struct Inbox {
+    came: BytesMut,
+    /// So many bytes were looked at, and were no whole head.
+    looked: usize,
+    left: Left,
+}
+
+/// What the fields say of a body (RFC 9112, section 6.3).
+fn framing(fields: &Fields, version: Version) -> Result<Option<Left>, Unreadable> {
+    let mut codings = fields.values(Name::TransferEncoding);
+    if let Some(coding) = codings.next() {
+        if version == Version::HTTP_10 {
+            return Err(Because("HTTP/1.0 has no Transfer-Encoding"));
+        }
+        return match coding.eq_ignore_ascii_case(b"chunked") && codings.next().is_none() {
+            true => Ok(Some(Left::Size)),
+            false => Err(Because("its Transfer-Encoding is not `chunked` alone")),
+        };
+    }
+    let mut lengths = fields.values(Name::ContentLength).map(|length| number(length, 10));
+    match lengths.next() {
+        None => Ok(None),
+        Some(Some(first)) if lengths.all(|other| other == Some(first)) => Ok(Some(length(first))),
+        Some(_) => Err(Because("its Content-Length is not one number")),
+    }
+}
+
+fn length(left: u64) -> Left {
+    if left == 0 { Left::Nothing } else { Left::Length(left) }
+}
+
+/// Digits alone: no sign, no space.
+fn number(digits: &[u8], radix: u32) -> Option<u64> {
+    let add = |all: u64, digit: &u8| {
+        all.checked_mul(radix.into())?.checked_add(char::from(*digit).to_digit(radix)?.into())
+    };
+    digits.iter().try_fold(0, add).filter(|_| !digits.is_empty())
+}
+
+/// The size that the line before a chunk tells; extensions are passed over.
+fn chunk_size(line: &[u8]) -> Option<u64> {
+    let line = line.strip_suffix(b"\r")?;
+    if line.iter().any(|b| b.is_ascii_control() && *b != b'\t') {
+        return None;
+    }
+    number(line.split(|b| *b == b';').next()?.trim_ascii_end(), 16)
+}
+
+fn version(minor: Option<u8>) -> Version {
+    if minor == Some(0) { Version::HTTP_10 } else { Version::HTTP_11 }
+}
+
+/// Whether the sender of these fields means to go on with the connection.
+fn stays(fields: &Fields, version: Version) -> bool {
+    // One that says both may have been read in another way on its way here.
+    let both = fields.has(Name::TransferEncoding) && fields.has(Name::ContentLength);
+    let wants = version > Version::HTTP_10 || fields.has_word(Name::Connection, "keep-alive");
+    wants && !both && !fields.has_word(Name::Connection, "close")
+}
+
+/// Path and query of a request's first line, and the host if it names one.
+fn target(method: &Method, written: &str) -> Result<(String, Option<String>), Unreadable> {
+    if written.starts_with('/') || (written == "*" && method == Method::OPTIONS) {
+        let without_fragment = written.split_once('#').map_or(written, |(before, _)| before);
+        return Ok((without_fragment.to_owned(), None));
+    }
+    let whole = |uri: &Uri| uri.scheme().is_some() || method == Method::CONNECT;
+    let uri = written.parse::<Uri>().ok().filter(whole);
+    let uri = uri.ok_or(Because("it asks for neither a path nor a URL"))?;
+    let path = uri.path_and_query().map_or("", |path| path.as_str());
+    let slash = if path.starts_with('/') { "" } else { "/" };
+    Ok((format!("{slash}{path}"), uri.authority().map(|host| host.as_str().to_owned())))
+}
+
+impl Inbox {
+    /// Bytes that came and were not read yet.
+    pub fn unread(&self) -> &[u8] {
+        &self.came
+    }
+
+    /// Whether the body has ended, so that a head comes next.
+    pub fn is_at_end(&self) -> bool {
+        self.left == Left::Nothing
+    }
+
+    pub fn is_broken(&self) -> bool {
+        self.left == Left::Broken
+    }
+
+    /// Bytes that are left of the body, if that is known.
+    pub fn length(&self) -> Option<u64> {
+        match self.left {
+            Left::Nothing => Some(0),
+            Left::Length(left) => Some(left),
+            _ => None,
+        }
+    }
+
+    pub fn extend(&mut self, bytes: &[u8]) {
+        self.came.extend_from_slice(bytes);
+    }
+
+    /// Reads more; 0 bytes are the connection's end.
+    pub fn poll_fill(
+        &mut self,
+        stream: &mut (impl AsyncRead + Unpin),
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<usize>> {
+        let room = match self.left {
+            Left::Nothing => HEAD_PIECE,
+            Left::Length(left) if left < HEAD_PIECE as u64 => HEAD_PIECE,
+            _ => BODY_PIECE,
+        };
+        // An empty buffer begins at its front again, which is still in the processor's cache.
+        if self.came.is_empty() || self.came.capacity() - self.came.len() < room / 4 {
+            self.came.reserve(room);
+        }
+        pin!(stream.read_buf(&mut self.came)).poll(cx)
+    }
+
+    /// Lines up to an empty one, which `parse` reads and tells the length of. They are parsed again only
+    /// when one may be the empty one, so a head that comes byte by byte costs no more than its length.
+    fn lines<T>(
+        &mut self,
+        parse: impl FnOnce(&[u8]) -> Result<Option<(usize, T)>, Unreadable>,
+    ) -> Result<Option<T>, Unreadable> {
+        let came = &self.came[..self.came.len().min(HEAD_MAX)];
+        let new = &came[self.looked.saturating_sub(2)..];
+        let ends = |at: usize| matches!(new[at..], [b'\n', b'\n', ..] | [b'\n', b'\r', b'\n', ..]);
+        let is_full = came.len() == HEAD_MAX;
+        let may_end = self.looked < 2 || is_full || (0..new.len()).any(ends);
+        match if may_end && !came.is_empty() { parse(came) } else { Ok(None) } {
+            Ok(Some((bytes, found))) => {
+                self.came.advance(bytes);
+                self.looked = 0;
+                Ok(Some(found))
+            }
+            Ok(None) if !is_full => {
+                self.looked = came.len();
+                Ok(None)
+            }
+            other => {
+                self.left = Left::Broken;
+                Err(other.err().unwrap_or(Unreadable::TooLong))
+            }
+        }
+    }
+
+    /// The next request once all of its head has come, and whether another may follow it.
+    pub fn request(&mut self) -> Result<Option<(Request, bool)>, Unreadable> {
+        // Some clients end a body with an empty line.
+        let empty = self.came.iter().take_while(|b| matches!(b, b'\r' | b'\n')).count();
+        self.came.advance(empty);
+        let found = self.lines(|came| {
+            let mut room = [const { MaybeUninit::uninit() }; FIELDS_MAX];
+            let mut head = httparse::Request::new(&mut []);
+            let Status::Complete(bytes) = head.parse_with_uninit_headers(came, &mut room)? else {
+                return Ok(None);
+            };
+            let method = Method::from_bytes(head.method.unwrap_or_default().as_bytes());
+            let method = method.map_err(|_| httparse::Error::Token)?;
+            let (target, authority) = target(&method, head.path.unwrap_or_default())?;
+            let (fields, version) = (Fields::parsed(head.headers, bytes), version(head.version));
+            let left = framing(&fields, version)?.unwrap_or_default();
+            let request = Request { method, target, authority, version, fields, length: None };
+            Ok(Some((bytes, (request, left))))
+        })?;
+        Ok(found.map(|(mut request, left)| {
+            self.left = left;
+            request.length = self.length();
+            let stays = stays(&request.fields, request.version);
+            (request, stays)
+        }))
+    }
+
+    /// The next response once all of its head has come, and whether another may follow it.
+    pub fn response(&mut self, to_head: bool) -> Result<Option<(Response, bool)>, Unreadable> {
+        let found = self.lines(|came| {
+            let mut room = [const { MaybeUninit::uninit() }; FIELDS_MAX];
+            let mut head = httparse::Response::new(&mut []);
+            let parser = httparse::ParserConfig::default();
+            let parsed = parser.parse_response_with_uninit_headers(&mut head, came, &mut room)?;
+            let Status::Complete(bytes) = parsed else { return Ok(None) };
+            let status = StatusCode::from_u16(head.code.unwrap_or_default());
+            let status = status.map_err(|_| httparse::Error::Status)?;
+            let (fields, version) = (Fields::parsed(head.headers, bytes), version(head.version));
+            let mut response = Response { status, fields };
+            let left = match response.is_bare(to_head) {
+                true => Left::Nothing,
+                false => framing(&response.fields, version)?.unwrap_or(Left::UntilClosed),
+            };
+            let stays = left != Left::UntilClosed && stays(&response.fields, version);
+            if response.fields.has(Name::TransferEncoding) {
+                response.fields.remove(Name::ContentLength);
+            }
+            Ok(Some((bytes, (response, left, stays))))
+        })?;
+        Ok(found.map(|(response, left, stays)| {
+            self.left = left;
+            (response, stays)
+        }))
+    }
+
+    /// A piece of what came, of at most so many bytes, and how many are left then.
+    fn piece(&mut self, most: u64) -> (Frame<Bytes>, u64) {
+        let count = most.min(self.came.len() as u64);
+        (Frame::data(self.came.split_to(count as usize).freeze()), most - count)
+    }
+
+    /// The next piece of the body; `None`: it has ended, or more has to come.
+    pub fn frame(&mut self) -> Result<Option<Frame<Bytes>>, Unreadable> {
+        self.next().inspect_err(|_| self.left = Left::Broken)
+    }
+
+    fn next(&mut self) -> Result<Option<Frame<Bytes>>, Unreadable> {
+        loop {
+            match self.left {
+                Left::Broken => return Err(Because("its body is broken")),
+                Left::Nothing => return Ok(None),
+                _ if self.came.is_empty() => return Ok(None),
+                Left::UntilClosed => return Ok(Some(self.piece(u64::MAX).0)),
+                Left::Length(left) => {
+                    let (piece, left) = self.piece(left);
+                    self.left = length(left);
+                    return Ok(Some(piece));
+                }
+                Left::Size => {
+                    let line = &self.came[..self.came.len().min(LINE_MAX)];
+                    let end = match line.iter().position(|b| *b == b'\n') {
+                        None if line.len() < LINE_MAX => return Ok(None),
+                        end => end.unwrap_or(0),
+                    };
+                    let size = chunk_size(&line[..end]).ok_or(Because("a chunk has no size"))?;
+                    self.came.advance(end + 1);
+                    self.left = if size == 0 { Left::Trailers } else { Left::Chunk(size) };
+                }
+                Left::Chunk(left) => {
+                    let (piece, left) = self.piece(left);
+                    self.left = if left == 0 { Left::ChunkEnd } else { Left::Chunk(left) };
+                    return Ok(Some(piece));
+                }
+                Left::ChunkEnd => match self.came[..] {
+                    [b'\r'] => return Ok(None),
+                    [b'\r', b'\n', ..] => {
+                        self.came.advance(2);
+                        self.left = Left::Size;
+                    }
+                    _ => return Err(Because("a chunk is longer than its size")),
+                },
+                Left::Trailers => return self.trailers(),
+            }
+        }
+    }
+
+    fn trailers(&mut self) -> Result<Option<Frame<Bytes>>, Unreadable> {
+        let found = self.lines(|came| {
+            let mut room = [httparse::EMPTY_HEADER; FIELDS_MAX];
+            Ok(match httparse::parse_headers(came, &mut room)? {
+                Status::Complete((bytes, [])) => Some((bytes, None)),
+                Status::Complete((bytes, all)) => Some((bytes, Some(Fields::parsed(all, bytes)))),
+                Status::Partial => None,
+            })
+        })?;
+        let Some(trailers) = found else { return Ok(None) };
+        self.left = Left::Nothing;
+        Ok(trailers.map(|trailers| Frame::trailers(trailers.to_map())))
+    }
+
+    /// The connection has ended: so has the body, or it never will.
+    pub fn end(&mut self) -> Result<(), Unreadable> {
+        let is_whole = matches!(self.left, Left::UntilClosed | Left::Nothing);
+        self.left = if is_whole { Left::Nothing } else { Left::Broken };
+        is_whole.then_some(()).ok_or(Because("the connection ended before the body was whole"))
+    }
+
+    /// The next piece of the body, for which it reads as much as it needs.
+    pub fn poll_frame(
+        &mut self,
+        stream: &mut (impl AsyncRead + Unpin),
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        loop {
+            match self.frame()? {
+                Some(frame) => return Poll::Ready(Some(Ok(frame))),
+                None if self.is_at_end() => return Poll::Ready(None),
+                None => {}
+            }
+            let filled = ready!(self.poll_fill(stream, cx));
+            if filled.inspect_err(|_| self.left = Left::Broken)? == 0 {
+                self.end()?;
+            }
+        }
+    }
+}

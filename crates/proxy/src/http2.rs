@@ -1,0 +1,142 @@
+//! HTTP/2, which is hyper's: clients' connections, and calls of gRPC to instances.
+
+use crate::body::{Answer, Upload};
+use crate::client_side::{Busy, ClientSide, Watched};
+use crate::directory::Directory;
+use crate::exchange::exchange;
+use crate::fields::{Fields, Name};
+use crate::http1::HEAD_MAX;
+use crate::message::{Request, Response};
+use bytes::Bytes;
+use http::Uri;
+use http_body::{Body, Frame, SizeHint};
+use hyper::body::Incoming;
+use hyper::server::conn::http2::Builder;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use std::convert::Infallible;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+/// Requests at once on one connection.
+const STREAMS_MAX: u32 = 1_000;
+/// What a client may send of one request before an instance has taken it, bytes; and of all.
+const STREAM_WINDOW: u32 = 128 << 10;
+const WINDOW: u32 = 16 << 20;
+/// A connection is asked for a sign of life, and closed without one.
+const PING_EVERY: Duration = Duration::from_secs(20);
+const PONG_WITHIN: Duration = Duration::from_secs(20);
+
+/// Serves a client's connection to its end.
+pub(crate) async fn serve(stream: Watched, directory: &Arc<Directory>) {
+    let client = stream.client.clone();
+    let service = service_fn(|request| answer(directory.clone(), client.clone(), request));
+    let mut http = Builder::new(TokioExecutor::new());
+    http.timer(TokioTimer::new())
+        .keep_alive_interval(PING_EVERY)
+        .keep_alive_timeout(PONG_WITHIN)
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_header_list_size(HEAD_MAX as u32)
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(WINDOW);
+    let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
+    let mut told = false;
+    let served = std::future::poll_fn(|cx| {
+        if client.is_closing() && !std::mem::replace(&mut told, true) {
+            connection.as_mut().graceful_shutdown();
+        }
+        connection.as_mut().poll(cx)
+    });
+    if served.await.is_err_and(|e| e.is_parse()) {
+        directory.front.malformed.inc();
+    }
+}
+
+async fn answer(
+    directory: Arc<Directory>,
+    client: Arc<ClientSide>,
+    request: http::Request<Incoming>,
+) -> Result<http::Response<Reply>, Infallible> {
+    let mut busy = Busy::new(&client);
+    let (parts, body) = request.into_parts();
+    let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
+    let request = Request {
+        // An instance would take anything else for a URL.
+        target: if path.starts_with('/') || path == "*" { path.into() } else { format!("/{path}") },
+        authority: parts.uri.authority().map(|host| host.as_str().to_owned()),
+        fields: Fields::from_map(&parts.headers),
+        length: if body.is_end_stream() { Some(0) } else { body.size_hint().exact() },
+        method: parts.method,
+        version: parts.version,
+    };
+    let upload = if request.has_body() { Upload::Http2(body) } else { Upload::Nothing };
+    let (response, body) = exchange(&directory, &client, request, upload, None).await;
+    busy.answered();
+    let mut told = http::Response::new(Reply { body, broken: None, _busy: busy });
+    (*told.status_mut(), *told.headers_mut()) = (response.status, response.fields.to_map());
+    Ok(told)
+}
+
+/// The body of an answer. Its request is open while it lasts.
+struct Reply {
+    body: Answer,
+    /// Why no more will come, if that was not yet said.
+    broken: Option<io::Error>,
+    _busy: Busy,
+}
+
+impl Body for Reply {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        if let Some(why) = self.broken.take() {
+            return Poll::Ready(Some(Err(why)));
+        }
+        match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+            // The stream will be reset at once. What came before is sent first.
+            Some(Err(why)) => {
+                self.broken = Some(why);
+                cx.waker().wake_by_ref();
+                Poll::Pending
+            }
+            frame => Poll::Ready(frame),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.broken.is_none() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// Where a call of gRPC goes, as an instance is told.
+pub(crate) fn uri(request: &Request) -> http::Result<Uri> {
+    let host = request.fields.get(Name::Host).unwrap_or_default();
+    Uri::builder().scheme("http").authority(host).path_and_query(&request.target).build()
+}
+
+/// A call of gRPC for an instance.
+pub(crate) fn call(request: &Request, uri: Uri, body: Upload) -> http::Request<Upload> {
+    let mut call = http::Request::new(body);
+    (*call.method_mut(), *call.uri_mut()) = (request.method.clone(), uri);
+    (*call.version_mut(), *call.headers_mut()) = (request.version, request.fields.to_map());
+    // `:authority` says it.
+    call.headers_mut().remove(http::header::HOST);
+    call
+}
+
+/// An instance's answer to one.
+pub(crate) fn answered(response: http::Response<Incoming>) -> (Response, Incoming) {
+    let (parts, body) = response.into_parts();
+    (Response { status: parts.status, fields: Fields::from_map(&parts.headers) }, body)
+}

@@ -1,0 +1,49 @@
+//! Requests and responses without their bodies, whichever version of HTTP brings them.
+
+use crate::fields::Fields;
+use http::{Method, StatusCode, Version};
+
+pub(crate) struct Request {
+    pub method: Method,
+    /// Path and query, or `*`.
+    pub target: String,
+    /// The host that its first line names, or `:authority`.
+    pub authority: Option<String>,
+    pub version: Version,
+    pub fields: Fields,
+    /// Bytes of its body, if that is known before it ends.
+    pub length: Option<u64>,
+}
+
+impl Request {
+    pub fn path(&self) -> &str {
+        self.target.split_once('?').map_or(&self.target, |(path, _)| path)
+    }
+
+    pub fn has_body(&self) -> bool {
+        self.length != Some(0)
+    }
+}
+
+pub(crate) struct Response {
+    pub status: StatusCode,
+    pub fields: Fields,
+}
+
+impl Response {
+    pub fn new(status: StatusCode) -> Response {
+        Response { status, fields: Fields::default() }
+    }
+
+    /// Whether another one follows it.
+    pub fn is_interim(&self) -> bool {
+        self.status.is_informational() && self.status != StatusCode::SWITCHING_PROTOCOLS
+    }
+
+    /// Whether it has no body, whatever its fields say (RFC 9112, section 6.3).
+    pub fn is_bare(&self, asked_for_head: bool) -> bool {
+        asked_for_head
+            || self.status.is_informational()
+            || [StatusCode::NO_CONTENT, StatusCode::NOT_MODIFIED].contains(&self.status)
+    }
+}
