@@ -48,6 +48,8 @@ const KAZOO: [&str; 5] = [
 /// Kafka as Maven has it: the last server that works with ZooKeeper, and its tools.
 const KAFKA: [&str; 2] =
     ["org.apache.kafka:kafka_2.13:3.9.1", "org.apache.kafka:kafka-tools:3.9.1"];
+/// HBase's servers and its client.
+const HBASE: [&str; 1] = ["org.apache.hbase:hbase-server:2.6.4-hadoop3"];
 /// A ZooKeeper to compare answers with, and what its server needs beside it.
 const JUDGE: [&str; 4] = [
     "org.apache.zookeeper:zookeeper:3.9.6",
@@ -128,13 +130,20 @@ pub fn fetch(root: &Path) -> Result<PathBuf, String> {
     python(&dir, "patroni", &PATRONI)?;
     python(&dir, "kazoo", &KAZOO)?;
     maven(&dir, "kafka", &KAFKA)?;
-    maven(&dir, "zookeeper", &JUDGE)?;
+    maven(&dir, "hbase", &HBASE)?;
+    judge(root)?;
     batch(root)?;
     for (name, version) in DEBIAN {
         debian(&dir, name, version)?;
     }
     rust(root, &dir)?;
     Ok(dir)
+}
+
+/// Fetches the ZooKeeper that answers are compared with, if it is missing; gives its class path.
+pub fn judge(root: &Path) -> Result<String, String> {
+    maven(&dir(root), "zookeeper", &JUDGE)?;
+    Ok(format!("{}/zookeeper/lib/*", dir(root).display()))
 }
 
 /// Fetches Docker, if it is missing.

@@ -54,6 +54,14 @@ enum Load {
     /// The locks of a ZooKeeper, by its recipe, with a connection for each client
     #[command(hide = true)]
     ZookeeperLock(Common),
+    /// Ask any ZooKeeper endpoint, with a session and a connection for each client
+    Zookeeper {
+        /// What each request does
+        #[arg(value_enum)]
+        kind: zookeeper::Kind,
+        #[command(flatten)]
+        common: Common,
+    },
     /// Keep many sessions that do nothing, and see what they cost the servers
     Session(session::SessionArgs),
     /// Kill the active instance of a service again and again, and time the switch
@@ -202,7 +210,8 @@ pub fn run(args: BenchArgs) -> Outcome {
             Load::Lease(c) => loads::run("lease", c, loads::Kind::Lease).await,
             Load::Lock(c) => loads::run("lock", c, loads::Kind::Lock).await,
             Load::FencedLock(c) => loads::run("fenced-lock", c, loads::Kind::FencedLock).await,
-            Load::ZookeeperLock(c) => zookeeper::run(c).await,
+            Load::ZookeeperLock(c) => zookeeper::run(zookeeper::Kind::Lock, c).await,
+            Load::Zookeeper { kind, common } => zookeeper::run(kind, common).await,
             Load::Session(s) => session::run(s).await,
             Load::Service(s) => service::run(s).await,
             Load::Worker(w) => service::work(w).await,

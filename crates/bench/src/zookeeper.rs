@@ -1,5 +1,5 @@
-//! The locks of a ZooKeeper, to compare with: as much of its protocol as its lock recipe
-//! needs (create in order, list, watch the one before, delete), on bare connections.
+//! Load by ZooKeeper's protocol, on bare connections: as much of it as reads, writes and the lock
+//! recipe need (create in order, list, watch the one before, delete).
 
 use super::{Common, Report, histogram, show_progress};
 use crate::Outcome;
@@ -10,13 +10,14 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 use synod_base::Rng;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 const CREATE: i32 = 1;
 const DELETE: i32 = 2;
 /// Reads a node; the watch stays only if it is there.
 const READ: i32 = 4;
+const WRITE: i32 = 5;
 const LIST: i32 = 8;
 /// The number of no request: a watch fired.
 const FIRED: i32 = -1;
@@ -24,13 +25,30 @@ const NO_NODE: i32 = -101;
 const NODE_EXISTS: i32 = -110;
 /// Flags of a node that ends with its session and has the next number in its name.
 const EPHEMERAL_IN_ORDER: i32 = 3;
+const IN_ORDER: i32 = 2;
 const PERSISTENT: i32 = 0;
+const ANY_VERSION: i32 = -1;
 /// As long as a server with default settings allows.
 const SESSION_MS: i32 = 40_000;
 /// No answer here is longer.
 const PACKET_MAX: usize = 16 << 20;
 
+/// What a request does.
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Kind {
+    /// Make a new node
+    Create,
+    /// Read the client's own node
+    Get,
+    /// Write the client's own node
+    Set,
+    /// Take and give back one of --keys locks, by ZooKeeper's recipe
+    Lock,
+}
+
 struct Shared {
+    kind: Kind,
+    value: Vec<u8>,
     args: Common,
     count_from: Instant,
     end: Instant,
@@ -40,12 +58,22 @@ struct Shared {
     error: RefCell<Option<String>>,
 }
 
-/// `synod bench zookeeper-lock`: each client has a session on a connection of its own.
-pub async fn run(args: Common) -> Outcome {
+/// `synod bench zookeeper`. All clients have their sessions before the first one asks.
+pub async fn run(kind: Kind, args: Common) -> Outcome {
+    let name = match kind {
+        Kind::Create => "zookeeper-create",
+        Kind::Get => "zookeeper-get",
+        Kind::Set => "zookeeper-set",
+        Kind::Lock => "zookeeper-lock",
+    };
+    let value = vec![b'v'; args.value_bytes];
+    let sessions = prepare(kind, &args, &value).await?;
     let warmup = Duration::from_secs_f64(args.warmup);
     let count_from = Instant::now() + warmup;
     let (clients, output) = (args.clients, args.output);
     let shared = Rc::new(Shared {
+        kind,
+        value,
         count_from,
         end: count_from + Duration::from_secs_f64(args.seconds),
         args,
@@ -55,10 +83,10 @@ pub async fn run(args: Common) -> Outcome {
         error: RefCell::new(None),
     });
     let local = tokio::task::LocalSet::new();
-    for number in 0..clients {
+    for (number, (session, own)) in sessions.into_iter().enumerate() {
         let shared = shared.clone();
         local.spawn_local(async move {
-            if let Err(e) = client(&shared, number).await {
+            if let Err(e) = client(&shared, number, session, &own).await {
                 shared.failed.set(shared.failed.get() + 1);
                 *shared.error.borrow_mut() = Some(e);
             }
@@ -67,11 +95,11 @@ pub async fn run(args: Common) -> Outcome {
     let (total, progress) = (shared.end - Instant::now(), shared.clone());
     tokio::select! {
         () = local => {}
-        () = show_progress("zookeeper-lock", total, move || progress.done.get()) => {}
+        () = show_progress(name, total, move || progress.done.get()) => {}
     }
     let counted = Instant::now().min(shared.end).saturating_duration_since(count_from);
     let report = Report::new(
-        "zookeeper-lock",
+        name,
         clients,
         &shared.latencies.borrow(),
         shared.failed.get(),
@@ -85,22 +113,54 @@ pub async fn run(args: Common) -> Outcome {
     Ok(())
 }
 
-async fn client(shared: &Shared, number: usize) -> Outcome {
-    let args = &shared.args;
-    let mut rng = Rng::new(number as u64 + 1);
-    let mut session = Session::open(&args.endpoints[number % args.endpoints.len()]).await?;
-    session.make("/bench").await?;
-    for lock in 0..args.keys {
-        session.make(&format!("/bench/{lock}")).await?;
+/// A session for each client, and a node of its own.
+async fn prepare(kind: Kind, args: &Common, value: &[u8]) -> Outcome<Vec<(Session, String)>> {
+    let endpoint = |number: usize| &args.endpoints[number % args.endpoints.len()];
+    let mut first = Session::open(endpoint(0)).await?;
+    first.make("/bench").await?;
+    for lock in (0..args.keys).take_while(|_| kind == Kind::Lock) {
+        first.make(&format!("/bench/{lock}")).await?;
     }
+    let mut all = Vec::new();
+    for number in 0..args.clients {
+        let mut session = Session::open(endpoint(number)).await?;
+        let own = session.create("/bench/client-", value, IN_ORDER).await?;
+        let own = take_text(&mut own.map_err(|e| format!("cannot create a node: error {e}"))?)?;
+        all.push((session, own));
+    }
+    Ok(all)
+}
+
+async fn client(shared: &Shared, number: usize, mut session: Session, own: &str) -> Outcome {
+    let mut rng = Rng::new(number as u64 + 1);
+    let (value, child) = (&shared.value[..], format!("{own}/"));
     loop {
         let begun = Instant::now();
         if begun >= shared.end {
             return Ok(());
         }
-        let lock = format!("/bench/{}", rng.below(args.keys));
-        let node = session.acquire(&lock).await?;
-        session.call(DELETE, |out| put_text_and(out, &node, |out| out.put_i32(-1))).await?;
+        match shared.kind {
+            Kind::Create => {
+                let created = session.create(&child, value, IN_ORDER).await?;
+                created.map_err(|e| format!("cannot create below {own}: error {e}"))?
+            }
+            Kind::Get => {
+                session.call(READ, |out| put_text_and(out, own, |out| out.put_u8(0))).await?
+            }
+            Kind::Set => {
+                let rest = |out: &mut Vec<u8>| {
+                    put_bytes(out, value);
+                    out.put_i32(ANY_VERSION);
+                };
+                session.call(WRITE, |out| put_text_and(out, own, rest)).await?
+            }
+            Kind::Lock => {
+                let node =
+                    session.acquire(&format!("/bench/{}", rng.below(shared.args.keys))).await?;
+                let rest = |out: &mut Vec<u8>| out.put_i32(ANY_VERSION);
+                session.call(DELETE, |out| put_text_and(out, &node, rest)).await?
+            }
+        };
         shared.done.set(shared.done.get() + 1);
         let now = Instant::now();
         if begun >= shared.count_from && now <= shared.end {
@@ -112,7 +172,7 @@ async fn client(shared: &Shared, number: usize) -> Outcome {
 }
 
 struct Session {
-    stream: TcpStream,
+    stream: BufReader<TcpStream>,
     asked: i32,
     /// Paths whose watches have fired.
     fired: BTreeSet<String>,
@@ -124,7 +184,8 @@ impl Session {
         let words = |e: std::io::Error| format!("{at}: {e}");
         let stream = TcpStream::connect(at).await.map_err(words)?;
         stream.set_nodelay(true).map_err(words)?;
-        let mut session = Session { stream, asked: 0, fired: BTreeSet::new() };
+        let mut session =
+            Session { stream: BufReader::new(stream), asked: 0, fired: BTreeSet::new() };
         let mut hello = Vec::new();
         hello.put_i32(0); // The protocol's version.
         hello.put_i64(0); // Nothing was seen yet.
@@ -192,10 +253,10 @@ impl Session {
         self.try_call(kind, fill).await?.map_err(|e| format!("request of kind {kind}: error {e}"))
     }
 
-    async fn create(&mut self, path: &str, flags: i32) -> Outcome<Result<Bytes, i32>> {
+    async fn create(&mut self, path: &str, data: &[u8], flags: i32) -> Outcome<Result<Bytes, i32>> {
         let fill = |out: &mut Vec<u8>| {
             put_bytes(out, path.as_bytes());
-            put_bytes(out, b"");
+            put_bytes(out, data);
             out.put_i32(1); // One entry in its list: everything, to everybody.
             out.put_i32(31);
             put_bytes(out, b"world");
@@ -207,7 +268,7 @@ impl Session {
 
     /// A node that stays, if it is not there.
     async fn make(&mut self, path: &str) -> Outcome {
-        match self.create(path, PERSISTENT).await? {
+        match self.create(path, b"", PERSISTENT).await? {
             Ok(_) | Err(NODE_EXISTS) => Ok(()),
             Err(e) => Err(format!("cannot create {path}: error {e}")),
         }
@@ -215,7 +276,7 @@ impl Session {
 
     /// ZooKeeper's recipe: a node in the queue, and a watch on the one before it.
     async fn acquire(&mut self, lock: &str) -> Outcome<String> {
-        let created = self.create(&format!("{lock}/lock-"), EPHEMERAL_IN_ORDER).await?;
+        let created = self.create(&format!("{lock}/lock-"), b"", EPHEMERAL_IN_ORDER).await?;
         let mut created = created.map_err(|e| format!("cannot queue at {lock}: error {e}"))?;
         let node = take_text(&mut created)?;
         let own = node.rsplit_once('/').map_or("", |(_, name)| name).to_owned();

@@ -4,9 +4,9 @@
 use crate::answer;
 use crate::ask::{self, Ask, Hello, Request, Shape, code, never};
 use crate::auth;
-use crate::door::Inner;
 use crate::follow::Told;
 use crate::jute::Put;
+use crate::server::Inner;
 use crate::watches::Client;
 use crate::words;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -87,35 +87,35 @@ impl Wire {
 }
 
 /// Serves whoever the present task works for.
-pub async fn serve(door: &Arc<Inner>, stream: Stream) -> io::Result<()> {
-    let (message_bytes, patience) = (door.limits.message_bytes, door.limits.patience);
+pub async fn serve(server: &Arc<Inner>, stream: Stream) -> io::Result<()> {
+    let (message_bytes, patience) = (server.limits.message_bytes, server.limits.patience);
     let (came, goes) = (BytesMut::new(), BytesMut::new());
     let mut wire = Wire { stream, came, goes, message_bytes, patience };
-    let Some(hello) = timeout(patience, begin(door, &mut wire)).await?? else { return Ok(()) };
+    let Some(hello) = timeout(patience, begin(server, &mut wire)).await?? else { return Ok(()) };
     let hello = ask::hello(hello).map_err(|_| broken("the first message is malformed"))?;
-    let ids = ids(door);
-    let Some(session) = session(door, &mut wire, &hello, &ids).await? else { return Ok(()) };
-    let (client, hears) = door.follow.enter(session);
+    let ids = ids(server);
+    let Some(session) = session(server, &mut wire, &hello, &ids).await? else { return Ok(()) };
+    let (client, hears) = server.follow.enter(session);
     let (beat, waiting) = (Beat::new(session), VecDeque::new());
     let held = None;
     let mut connection =
-        Connection { door, wire, session, ids, client, hears, held, beat, waiting };
-    let served = match znode::is_own(&door.cell, &session) {
+        Connection { server, wire, session, ids, client, hears, held, beat, waiting };
+    let served = match znode::is_own(&server.cell, &session) {
         Ok(true) => connection.run().await,
         // Another connection took it over before this one was known.
         _ => Ok(()),
     };
-    door.follow.leave(client);
+    server.follow.leave(client);
     served
 }
 
 /// The first message; `None`: it was a word, which is answered.
-async fn begin(door: &Inner, wire: &mut Wire) -> io::Result<Option<Bytes>> {
+async fn begin(server: &Inner, wire: &mut Wire) -> io::Result<Option<Bytes>> {
     loop {
         if let Some(head) = wire.came.first_chunk::<4>()
             && words::is_word(*head)
         {
-            wire.goes.put_slice(words::answer(door, *head).as_bytes());
+            wire.goes.put_slice(words::answer(server, *head).as_bytes());
             wire.flush().await?;
             wire.stream.shutdown().await?;
             return Ok(None);
@@ -128,9 +128,9 @@ async fn begin(door: &Inner, wire: &mut Wire) -> io::Result<Option<Bytes>> {
 }
 
 /// By which ids whoever the present task works for is known before he shows any.
-fn ids(door: &Inner) -> Vec<AuthId> {
+fn ids(server: &Inner) -> Vec<AuthId> {
     let mut ids: Vec<AuthId> = access::from().map(auth::from).into_iter().collect();
-    let users = door.cell.users();
+    let users = server.cell.users();
     if users.enabled && access::admits(&users, &access::who(), Need::Root).is_ok() {
         ids.push(AuthId::SUPER);
     }
@@ -139,12 +139,12 @@ fn ids(door: &Inner) -> Vec<AuthId> {
 
 /// Opens or carries on a session, and tells the client; `None`: there is none for it here.
 async fn session(
-    door: &Inner,
+    server: &Inner,
     wire: &mut Wire,
     hello: &Hello,
     ids: &[AuthId],
 ) -> io::Result<Option<Session>> {
-    let cell = &door.cell;
+    let cell = &server.cell;
     if hello.seen > Tree::now(cell).revision() {
         cell.barrier().await.map_err(failed)?;
         let revision = Tree::now(cell).revision();
@@ -154,12 +154,12 @@ async fn session(
             return Ok(None);
         }
     }
-    let (least, most) = door.limits.timeout_ms;
+    let (least, most) = server.limits.timeout_ms;
     let found = if hello.session == 0 {
         let wanted = hello.timeout_ms.max(0) as u32;
         let opened = znode::open(cell, wanted.clamp(least, most), ids).await;
         if let Err(why) = &opened {
-            door.metrics.cannot(why);
+            server.metrics.cannot(why);
         }
         Some(opened.map_err(failed)?)
     } else {
@@ -197,14 +197,14 @@ impl Beat {
     }
 
     /// The client was heard.
-    fn heard(&mut self, door: &Arc<Inner>, session: Session) {
+    fn heard(&mut self, server: &Arc<Inner>, session: Session) {
         if self.running.is_some() || self.begun.elapsed() < self.every {
             return;
         }
         self.begun = Instant::now();
         self.unheard.get_or_insert(self.begun);
-        let door = door.clone();
-        let renewal = async move { znode::keep_alive(&door.cell, &session).await };
+        let server = server.clone();
+        let renewal = async move { znode::keep_alive(&server.cell, &session).await };
         self.running = Some(access::spawn(renewal));
     }
 
@@ -235,7 +235,7 @@ impl Beat {
 }
 
 pub struct Connection<'d> {
-    pub door: &'d Arc<Inner>,
+    pub server: &'d Arc<Inner>,
     pub wire: Wire,
     pub session: Session,
     /// By which the client is known.
@@ -265,7 +265,7 @@ enum Then {
 
 impl Connection<'_> {
     async fn run(&mut self) -> io::Result<()> {
-        let mut changes = self.door.cell.changes();
+        let mut changes = self.server.cell.changes();
         // Each request is checked by itself from here on.
         changes.mark_unchanged();
         loop {
@@ -283,14 +283,14 @@ impl Connection<'_> {
             let told = tokio::select! {
                 came = self.wire.fill() => {
                     came?;
-                    self.beat.heard(self.door, self.session);
+                    self.beat.heard(self.server, self.session);
                     continue;
                 }
                 told = self.hears.recv() => told,
                 () = self.beat.lost() => return Ok(()),
-                () = self.door.counts.left() => return Ok(()),
+                () = self.server.counts.left() => return Ok(()),
                 // Somebody may have lost a right: the client comes again, and shows what it may.
-                Ok(()) = changes.changed(), if self.door.cell.users().enabled => return Ok(()),
+                Ok(()) = changes.changed(), if self.server.cell.users().enabled => return Ok(()),
             };
             let Some(told) = told else { return Ok(()) };
             self.held = Some(told);
@@ -302,7 +302,7 @@ impl Connection<'_> {
             && let Some(message) = self.wire.message()?
         {
             let request = ask::read(message).map_err(|_| broken("a request is malformed"))?;
-            self.door.metrics.asked(&request.ask);
+            self.server.metrics.asked(&request.ask);
             self.waiting.push_back(request);
         }
         Ok(())
@@ -336,7 +336,7 @@ impl Connection<'_> {
 
     /// What an answer as of this revision shows must not be news to the client.
     pub async fn catch_up(&mut self, revision: i64) -> io::Result<()> {
-        self.door.follow.until(revision).await;
+        self.server.follow.until(revision).await;
         self.hear(revision)
     }
 
@@ -347,7 +347,7 @@ impl Connection<'_> {
         error: i32,
         body: impl FnOnce(&mut BytesMut),
     ) -> io::Result<()> {
-        let revision = self.door.follow.told();
+        let revision = self.server.follow.told();
         self.hear(revision)?;
         answer::reply(&mut self.wire.goes, (xid, revision, error), body);
         Ok(())
@@ -367,15 +367,15 @@ impl Connection<'_> {
             Ask::Ping => self.bare(xid, 0)?,
             Ask::Close => return self.close(xid).await,
             Ask::Sync { path } => {
-                self.door.cell.barrier().await.map_err(failed)?;
-                let revision = Tree::now(&self.door.cell).revision();
+                self.server.cell.barrier().await.map_err(failed)?;
+                let revision = Tree::now(&self.server.cell).revision();
                 self.catch_up(revision).await?;
                 answer::reply(&mut self.wire.goes, (xid, revision, 0), |out| {
                     out.string(&path);
                 });
             }
             Ask::Refused(what) => {
-                self.door.metrics.refuse(what);
+                self.server.metrics.refuse(what);
                 // A client goes on after any other answer, as if it were known now.
                 let error = if what == "sasl" { code::AUTH_FAILED } else { code::UNIMPLEMENTED };
                 self.bare(xid, error)?;
@@ -388,7 +388,7 @@ impl Connection<'_> {
     }
 
     async fn close(&mut self, xid: i32) -> io::Result<Then> {
-        let revision = znode::close(&self.door.cell, &self.session).await.map_err(failed)?;
+        let revision = znode::close(&self.server.cell, &self.session).await.map_err(failed)?;
         answer::reply(&mut self.wire.goes, (xid, revision, 0), |_| {});
         Ok(Then::End)
     }
@@ -399,7 +399,7 @@ impl Connection<'_> {
             Some(id) if self.ids.contains(&id) => {}
             Some(id) => {
                 self.ids.push(id);
-                if !znode::identify(&self.door.cell, &self.session, &self.ids)
+                if !znode::identify(&self.server.cell, &self.session, &self.ids)
                     .await
                     .map_err(failed)?
                 {
@@ -409,7 +409,7 @@ impl Connection<'_> {
             // It knew that from the start.
             None if scheme == b"ip" => {}
             None => {
-                self.door.metrics.refuse("addauth with another scheme than digest");
+                self.server.metrics.refuse("addauth with another scheme than digest");
                 self.bare(xid, code::AUTH_FAILED)?;
                 return Ok(Then::End);
             }
@@ -483,11 +483,11 @@ impl Connection<'_> {
         &self,
         requests: Vec<Vec<ZnodeOp>>,
     ) -> io::Result<Result<Vec<synod_mvcc::ZnodeAnswer>, i32>> {
-        match znode::write(&self.door.cell, &self.session, requests).await {
+        match znode::write(&self.server.cell, &self.session, requests).await {
             Ok(answers) => Ok(Ok(answers)),
             // A node's version is too old for it.
             Err(why @ Error::Precondition(_)) => {
-                self.door.metrics.cannot(&why);
+                self.server.metrics.cannot(&why);
                 Ok(Err(code::UNIMPLEMENTED))
             }
             Err(why) => match why.kind() {

@@ -8,7 +8,7 @@
 //! **Invariants**
 //! - An answer that shows a revision is sent after all events up to that revision.
 //! - What is not built is refused by name, and the log says so once.
-//! - What one client can make the door hold is bounded ([`Limits`]).
+//! - What one client can make the server hold is bounded ([`Limits`]).
 //!
 //! **Must not know**: consensus, journal, store.
 
@@ -16,16 +16,16 @@ mod answer;
 mod ask;
 mod auth;
 mod connection;
-mod door;
 mod follow;
 pub mod jute;
 mod metrics;
 mod reads;
+mod server;
 mod watches;
 mod words;
 
-pub use door::{Door, Limits};
 pub use metrics::METRICS;
+pub use server::{Limits, Server};
 
 /// Whether these bytes are a request that a client may send.
 pub fn is_request(message: bytes::Bytes) -> bool {

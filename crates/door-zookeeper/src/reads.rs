@@ -6,7 +6,7 @@ use crate::connection::{Connection, broken, failed};
 use crate::follow::TooMany;
 use crate::jute::Put;
 use crate::watches::{Change, Mode, News, Of};
-use crate::{auth, door::Inner};
+use crate::{auth, server::Inner};
 use bytes::{BufMut, Bytes, BytesMut};
 use std::collections::BTreeSet;
 use std::io;
@@ -31,7 +31,7 @@ impl Connection<'_> {
                 Ok(())
             }
             Ask::Watches { path, ways, ends } => {
-                let is_watched = self.door.follow.watched(self.client, &path, ways, ends);
+                let is_watched = self.server.follow.watched(self.client, &path, ways, ends);
                 self.bare(xid, if is_watched { 0 } else { code::NO_WATCHER })
             }
             Ask::WhoAmI => {
@@ -39,7 +39,7 @@ impl Connection<'_> {
                 self.reply(xid, 0, |out| answer::known(out, &ids))
             }
             Ask::Ephemerals { prefix } => {
-                let tree = Tree::now(&self.door.cell);
+                let tree = Tree::now(&self.server.cell);
                 let mut paths = tree.ephemerals(&self.session).map_err(failed)?;
                 paths.retain(|path| path.starts_with(&prefix));
                 self.catch_up(tree.revision()).await?;
@@ -84,7 +84,7 @@ impl Connection<'_> {
             _ => return Err(broken("this is no read")),
         };
         let (tree, found) = loop {
-            let tree = Tree::now(&self.door.cell);
+            let tree = Tree::now(&self.server.cell);
             let found = match self.look(&tree, path, needed).await? {
                 Ok(found) => found,
                 Err(error) => return self.bare(xid, error),
@@ -134,7 +134,7 @@ impl Connection<'_> {
 
     /// Several reads of one moment, each with its own error.
     async fn answer_reads(&mut self, xid: i32, reads: Vec<(Bytes, Of)>) -> io::Result<()> {
-        let (tree, mut all) = (Tree::now(&self.door.cell), BytesMut::new());
+        let (tree, mut all) = (Tree::now(&self.server.cell), BytesMut::new());
         for (path, of) in reads {
             match (self.look(&tree, &path, perms::READ).await?, of) {
                 (Ok(Some(node)), Of::Node) => {
@@ -159,14 +159,14 @@ impl Connection<'_> {
 
     /// Watches nodes as they were at a revision; gives those that have to be looked at again.
     fn watch(&self, nodes: BTreeSet<(Of, Bytes)>, seen: i64) -> io::Result<BTreeSet<(Of, Bytes)>> {
-        let Inner { cell, follow, limits, .. } = &**self.door;
+        let Inner { cell, follow, limits, .. } = &**self.server;
         let watched = follow.watch(cell.handle(), self.client, nodes, seen);
         watched.map_err(|TooMany| too_many(limits.watches))
     }
 
     fn watch_on(&self, nodes: impl IntoIterator<Item = (Bytes, Mode)>) -> io::Result<i64> {
-        let watched = self.door.follow.watch_on(self.client, nodes);
-        watched.map_err(|TooMany| too_many(self.door.limits.watches))
+        let watched = self.server.follow.watch_on(self.client, nodes);
+        watched.map_err(|TooMany| too_many(self.server.limits.watches))
     }
 
     /// Tells what the client has missed of its watches, and watches the rest from now on.
@@ -181,7 +181,7 @@ impl Connection<'_> {
             .collect();
         let (mut revision, mut missed) = (0, Vec::<News>::new());
         while !left.is_empty() || revision == 0 {
-            let tree = Tree::now(&self.door.cell);
+            let tree = Tree::now(&self.server.cell);
             revision = tree.revision();
             let mut nodes = BTreeSet::new();
             for (path, was) in &left {

@@ -1,6 +1,6 @@
 //! The four letters that operators send in place of a first message.
 
-use crate::door::Inner;
+use crate::server::Inner;
 use synod_services::znode::Tree;
 
 /// The version whose protocol this is: clients look at it for what they may ask.
@@ -12,11 +12,11 @@ pub fn is_word(head: [u8; 4]) -> bool {
 }
 
 /// The answer to a word.
-pub fn answer(door: &Inner, word: [u8; 4]) -> String {
+pub fn answer(server: &Inner, word: [u8; 4]) -> String {
     let version =
         format!("{ZOOKEEPER_VERSION}-synod, built on Synod {}", env!("CARGO_PKG_VERSION"));
     match &word {
-        b"srvr" => server(door, &version),
+        b"srvr" => state(server, &version),
         b"envi" => format!("Environment:\nzookeeper.version={version}\n"),
         b"ruok" => "imok".into(),
         _ => {
@@ -26,18 +26,18 @@ pub fn answer(door: &Inner, word: [u8; 4]) -> String {
     }
 }
 
-fn server(door: &Inner, version: &str) -> String {
-    let member = door.cell.handle();
+fn state(server: &Inner, version: &str) -> String {
+    let member = server.cell.handle();
     let mode = match member.status().consensus.membership.voters.len() {
         0 | 1 => "standalone",
         _ if member.leads() => "leader",
         _ => "follower",
     };
-    let tree = Tree::now(&door.cell);
+    let tree = Tree::now(&server.cell);
     let nodes = tree.count().unwrap_or_default();
     format!(
         "Zookeeper version: {version}\nConnections: {}\nZxid: {:#x}\nMode: {mode}\nNode count: {nodes}\n",
-        door.follow.counts().0,
+        server.follow.counts().0,
         tree.revision(),
     )
 }

@@ -1,7 +1,7 @@
 //! Synod beside etcd.
 
 use super::servers::Side;
-use super::{Sample, bench, build, gap, load, machine, mean, seconds, write_part};
+use super::{Sample, bench, build, gap, load, machine, mean, ratio, seconds, write_part};
 use crate::peers;
 use std::fmt::Write;
 use std::path::Path;
@@ -17,7 +17,7 @@ struct Row {
 const ROWS: [Row; 10] = [
     Row { nodes: 3, name: "put, 64 clients", args: &["put"], bar: 3.0 },
     Row { nodes: 3, name: "put, 256 clients", args: &["put", "--clients", "256"], bar: 3.0 },
-    Row { nodes: 3, name: "get, linearizable", args: &["get"], bar: 2.0 },
+    Row { nodes: 3, name: "get, linearizable", args: &["get"], bar: 3.0 },
     Row { nodes: 3, name: "range of 100 keys", args: &["range", "--clients", "16"], bar: 3.0 },
     Row { nodes: 3, name: "lease grant and revoke", args: &["lease"], bar: 3.0 },
     Row { nodes: 3, name: "one put to 100 watchers", args: &["watch"], bar: 2.0 },
@@ -72,17 +72,14 @@ pub fn etcd(root: &Path, args: &[&str]) -> Result<(), String> {
 
 fn table_row(row: &Row, samples: &[Vec<Sample>; 2]) -> String {
     let (a, b) = (&samples[0], &samples[1]);
-    let ratio = |i: usize, j: usize| a[i].per_second / b[j].per_second;
-    let all = [ratio(0, 0), ratio(0, 1), ratio(1, 0), ratio(1, 1)];
-    let (low, high) = all.iter().fold((f64::MAX, 0f64), |(l, h), r| (l.min(*r), h.max(*r)));
     format!(
-        "| {}, {} node{} | {:.0} | {:.0} | **{:.2}** ({low:.2} to {high:.2}) | {:.1}, {:.1} | {:.3}, {:.3} | {} |\n",
+        "| {}, {} node{} | {:.0} | {:.0} | {} | {:.1}, {:.1} | {:.3}, {:.3} | {} |\n",
         row.name,
         row.nodes,
         if row.nodes == 1 { "" } else { "s" },
         mean(a, |s| s.per_second),
         mean(b, |s| s.per_second),
-        mean(a, |s| s.per_second) / mean(b, |s| s.per_second),
+        ratio(a, b),
         mean(a, |s| s.p99_ms),
         mean(b, |s| s.p99_ms),
         mean(a, |s| s.cpu_s_per_1000),

@@ -16,6 +16,7 @@ mod proxies;
 mod series;
 mod servers;
 mod sizes;
+mod zookeeper;
 
 pub use cores::cores;
 pub use dashboards::dashboards;
@@ -31,6 +32,7 @@ pub use protocols::protocols;
 pub use proxies::proxies;
 pub use series::series;
 pub use sizes::sizes;
+pub use zookeeper::zookeeper;
 
 use servers::{Servers, endpoints};
 use std::path::Path;
@@ -48,12 +50,20 @@ fn mean(samples: &[Sample], of: fn(&Sample) -> f64) -> f64 {
     samples.iter().map(of).sum::<f64>() / samples.len() as f64
 }
 
+/// Of two sides' rates, with the spread of all pairs of their runs.
+fn ratio(own: &[Sample], peer: &[Sample]) -> String {
+    let pairs = own.iter().flat_map(|a| peer.iter().map(|b| a.per_second / b.per_second));
+    let (low, high) = pairs.fold((f64::MAX, 0f64), |(low, high), r| (low.min(r), high.max(r)));
+    let rate = |samples| mean(samples, |s| s.per_second);
+    format!("**{:.2}** ({low:.2} to {high:.2})", rate(own) / rate(peer))
+}
+
 /// `--seconds S`, if given.
 fn seconds<'a>(args: &[&'a str]) -> Result<&'a str, String> {
     match args {
         ["--seconds", s] => Ok(s),
         [] => Ok("5"),
-        _ => Err("usage: compare etcd|locks|protocols [--seconds S]".into()),
+        _ => Err("usage: compare etcd|locks|protocols|zookeeper [--seconds S]".into()),
     }
 }
 

@@ -8,6 +8,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 pub const PORTS: [u16; 3] = [2379, 22379, 32379];
+/// Where they listen for ZooKeeper's clients, if they do.
+pub const ZOOKEEPER_PORTS: [u16; 3] = [2181, 22181, 32181];
 
 /// The first `nodes` client addresses.
 pub fn endpoints(nodes: usize) -> String {
@@ -21,6 +23,8 @@ pub enum Side {
     Synod(PathBuf, &'static str),
     /// Ours, without monitoring.
     Unwatched(PathBuf),
+    /// Ours, with addresses for ZooKeeper's clients.
+    AsZooKeeper(PathBuf),
     /// etcd's.
     Etcd(PathBuf),
     /// A tonic server that does nothing.
@@ -185,7 +189,7 @@ impl Side {
     /// Starts a fresh cluster and waits until every node takes writes.
     pub fn start(&self, root: &Path, nodes: usize) -> Result<Servers, String> {
         let name = match self {
-            Side::Synod(..) | Side::Unwatched(_) => "synod",
+            Side::Synod(..) | Side::Unwatched(_) | Side::AsZooKeeper(_) => "synod",
             Side::Etcd(_) => "etcd",
             Side::Nothing(_) => "nothing",
         };
@@ -204,6 +208,12 @@ impl Side {
             }
             Side::Unwatched(program) => {
                 let own = ["server", "--listen-http-urls=", "--monitor=false"];
+                (program, own.map(str::to_owned).into_iter().chain(flags).collect())
+            }
+            Side::AsZooKeeper(program) => {
+                let listen =
+                    format!("--listen-zookeeper-urls=http://127.0.0.1:{}", ZOOKEEPER_PORTS[i]);
+                let own = ["server", "--listen-http-urls=", &listen];
                 (program, own.map(str::to_owned).into_iter().chain(flags).collect())
             }
             Side::Nothing(program) => {

@@ -51,33 +51,51 @@ fn kazoos_own_tests_of_its_recipes_pass() {
     assert!(out.status.success() && said.contains(" passed"), "{said}{}", text(&out.stderr));
 }
 
-/// Kills a node at a time for a while, and starts it again.
-fn kill_in_turn(cluster: &mut Cluster) {
-    let begun = Instant::now();
-    for i in (0..3).cycle() {
-        cluster.kill(i);
-        std::thread::sleep(Duration::from_secs(1));
-        cluster.spawn(i);
-        cluster.wait_node(i);
-        if begun.elapsed() > fault_time() {
-            return;
-        }
+/// Kills a node at a time for a while, each at least once, and starts it again when this is done. Gives how
+/// often.
+fn kill_in_turn(cluster: &mut Cluster, mut meanwhile: impl FnMut()) -> usize {
+    let (begun, mut kills) = (Instant::now(), 0);
+    while kills < 3 || begun.elapsed() < fault_time() {
+        cluster.kill(kills % 3);
+        meanwhile();
+        cluster.spawn(kills % 3);
+        cluster.wait_node(kills % 3);
+        kills += 1;
     }
+    kills
+}
+
+/// Runs a program that works from when it says "begun" until its input ends, and then checks its work.
+fn works_under_kills(cluster: &mut Cluster, program: &mut Command) {
+    let piped = program.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut working = Process(piped.spawn().expect("it runs"));
+    let mut says = BufReader::new(working.0.stdout.take().expect("a pipe")).lines();
+    assert_eq!(says.next().and_then(Result::ok).as_deref(), Some("begun"));
+    let kills = kill_in_turn(cluster, || std::thread::sleep(Duration::from_secs(1)));
+    drop(working.0.stdin.take());
+    let found = says.next().and_then(Result::ok);
+    assert!(working.0.wait().expect("it ends").success(), "see what it has said");
+    println!("{kills} kills: {}", found.expect("what it has found"));
 }
 
 #[test]
 fn numbers_and_counts_are_right_whichever_nodes_were_killed() {
     let (mut cluster, at) = start();
-    let mut command = python();
-    command.arg(common("counting.py")).arg(at).stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut counting = Process(command.spawn().expect("python runs"));
-    let mut says = BufReader::new(counting.0.stdout.take().expect("a pipe")).lines();
-    assert_eq!(says.next().and_then(Result::ok).as_deref(), Some("begun"));
-    kill_in_turn(&mut cluster);
-    drop(counting.0.stdin.take());
-    let found = says.next().and_then(Result::ok);
-    assert!(counting.0.wait().expect("it ends").success(), "see what it has said");
-    println!("{}", found.expect("what it has found"));
+    works_under_kills(&mut cluster, python().arg(common("counting.py")).arg(at));
+}
+
+#[test]
+fn hbase_goes_on_while_nodes_are_killed_one_after_another() {
+    let (mut cluster, at) = start();
+    let jars = peers().join("hbase/lib");
+    assert!(jars.exists(), "HBase is missing: run `cargo xtask peers` first");
+    let mut java = Command::new("java");
+    java.args(["-Xmx1g", "-XX:TieredStopAtLevel=1", "-cp", &format!("{}/*", jars.display())]);
+    for part in ["java.nio", "sun.nio.ch", "java.lang", "java.lang.reflect", "jdk.internal.misc"] {
+        java.arg(format!("--add-opens=java.base/{part}=ALL-UNNAMED"));
+    }
+    java.arg(common("Tables.java")).arg(at).arg(cluster.folder().join("hbase"));
+    works_under_kills(&mut cluster, &mut java);
 }
 
 /// What a ZooKeeper knows its administrator by, here `super` with the password `test`.
@@ -233,12 +251,9 @@ fn kafka_goes_on_while_nodes_are_killed_one_after_another() {
     let mut broker = Process(broker.stderr(said).spawn().expect("java runs"));
     until("Kafka", || std::net::TcpStream::connect(&kafka.at).is_ok());
     kafka.carries("before");
-    for i in 0..3 {
-        cluster.kill(i);
-        kafka.carries(&format!("without-{i}"));
-        cluster.spawn(i);
-        cluster.wait_node(i);
-    }
+    let mut topics = (0..).map(|number| format!("without-{number}"));
+    let kills = kill_in_turn(&mut cluster, || kafka.carries(&topics.next().unwrap_or_default()));
+    println!("{kills} kills, and during each a new topic carried all its messages");
     let said = || std::fs::read_to_string(dir.join("log")).unwrap_or_default();
     assert!(broker.0.try_wait().expect("a process").is_none(), "Kafka has ended: {}", said());
     // Its session was carried on: it never had to register again.

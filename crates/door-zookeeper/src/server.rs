@@ -1,4 +1,4 @@
-//! The door: its listeners, and what all connections share.
+//! The server: its listeners, and what all connections share.
 
 use crate::connection;
 use crate::follow::Follow;
@@ -55,19 +55,19 @@ pub struct Inner {
 }
 
 /// ZooKeeper's clients of one node. Dropping it ends its listeners.
-pub struct Door {
+pub struct Server {
     inner: Arc<Inner>,
     _tasks: JoinSet<()>,
 }
 
-impl Door {
+impl Server {
     /// Listens on these addresses. Connections count with the others in `counts`, and leave with them.
     pub async fn open(
         cell: Keyspace,
         listening: &[Listen],
         counts: Arc<Counts>,
         limits: Limits,
-    ) -> io::Result<Door> {
+    ) -> io::Result<Server> {
         let follow = Follow::new(cell.handle().feed().newest(), limits.watches);
         let inner = Arc::new(Inner { cell, follow, metrics: Metrics::default(), limits, counts });
         let mut tasks = JoinSet::new();
@@ -83,7 +83,7 @@ impl Door {
             let count = |told| follower.metrics.events.add(told);
             follower.follow.run(follower.cell.handle(), count).await;
         });
-        Ok(Door { inner, _tasks: tasks })
+        Ok(Server { inner, _tasks: tasks })
     }
 
     /// Writes its families of metrics.
@@ -92,11 +92,11 @@ impl Door {
     }
 }
 
-async fn accept(door: Arc<Inner>, listener: TcpListener, tls: Option<Arc<Tls>>) {
+async fn accept(server: Arc<Inner>, listener: TcpListener, tls: Option<Arc<Tls>>) {
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            () = door.counts.left() => return,
+            () = server.counts.left() => return,
         };
         let (stream, address) = match accepted {
             Ok(accepted) => accepted,
@@ -107,10 +107,10 @@ async fn accept(door: Arc<Inner>, listener: TcpListener, tls: Option<Arc<Tls>>) 
             }
         };
         // One too many is counted there, and closed.
-        let Some(place) = door.counts.enter(address.ip()) else { continue };
-        let (door, tls) = (door.clone(), tls.clone());
+        let Some(place) = server.counts.enter(address.ip()) else { continue };
+        let (server, tls) = (server.clone(), tls.clone());
         tokio::spawn(async move {
-            if let Err(e) = serve(&door, stream, address, tls).await {
+            if let Err(e) = serve(&server, stream, address, tls).await {
                 tracing::debug!(%address, error = %e, "a ZooKeeper client's connection ended");
             }
             drop(place);
@@ -126,7 +126,7 @@ fn asker(users: &Users, name: Option<Arc<str>>, address: SocketAddr) -> Option<A
 }
 
 async fn serve(
-    door: &Arc<Inner>,
+    server: &Arc<Inner>,
     stream: TcpStream,
     address: SocketAddr,
     tls: Option<Arc<Tls>>,
@@ -138,9 +138,9 @@ async fn serve(
         None => (synod_net::Stream::Plain(stream), synod_net::PeerCertificate::default()),
         Some(tls) => tls.accept(stream).await?,
     };
-    let users = door.cell.users();
+    let users = server.cell.users();
     let Some(asker) = asker(&users, shown.name.clone(), address) else {
-        door.metrics.refuse("a connection without the certificate of a user");
+        server.metrics.refuse("a connection without the certificate of a user");
         return Ok(());
     };
     let revoked = async {
@@ -150,7 +150,7 @@ async fn serve(
         }
     };
     tokio::select! {
-        served = asked_by(asker, connection::serve(door, stream)) => served,
+        served = asked_by(asker, connection::serve(server, stream)) => served,
         () = revoked => {
             tracing::info!(%address, "a client's certificate was revoked: its connection ends");
             Ok(())

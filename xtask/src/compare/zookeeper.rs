@@ -1,0 +1,202 @@
+//! Synod beside ZooKeeper, both asked by ZooKeeper's protocol.
+
+use super::servers::{Side, ZOOKEEPER_PORTS, cpu_of, fresh_dir, spawn, status_kib};
+use super::{Sample, build, machine, mean, ratio, seconds, write_part};
+use crate::peers;
+use std::fmt::Write;
+use std::io::{Read, Write as _};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+
+/// ZooKeeper's ports: clients, peers, elections.
+const PORTS: [[u16; 3]; 3] =
+    [[12_181, 12_888, 13_888], [22_181, 22_888, 23_888], [32_181, 32_888, 33_888]];
+const READY_WITHIN: Duration = Duration::from_secs(60);
+/// Both sides are warm after it; a virtual machine has compiled what it runs often.
+pub(super) const WARM_UP: &str = "5";
+
+/// Each row's name, and the arguments of `synod bench zookeeper`.
+const ROWS: [(&str, &[&str]); 5] = [
+    ("create, 64 sessions", &["create"]),
+    ("get, 64 sessions", &["get"]),
+    ("set, 64 sessions", &["set"]),
+    ("set, 1,000 sessions", &["set", "--clients", "1000"]),
+    ("a queue of 100 for one lock", &["lock", "--keys", "1", "--clients", "100"]),
+];
+
+/// `cargo xtask compare zookeeper [--seconds S]`.
+pub fn zookeeper(root: &Path, args: &[&str]) -> Result<(), String> {
+    let (seconds, jars, synod) = (seconds(args)?, peers::judge(root)?, build(root)?);
+    let all_rows = |at: &str, cpu: &dyn Fn() -> f64| {
+        let row = |(_, load): &(&str, &[&str])| {
+            let run = |seconds: &str| {
+                let how =
+                    ["--warmup", "0", "--seconds", seconds, "--output", "json", "--endpoints", at];
+                answer(Command::new(&synod).args(["bench", "zookeeper"]).args(*load).args(how))
+            };
+            counted(run, cpu, seconds)
+        };
+        ROWS.iter().map(row).collect::<Result<Vec<Sample>, String>>()
+    };
+    let mut samples: [[Vec<Sample>; 2]; ROWS.len()] = Default::default();
+    let mut memory = [0f64; 2];
+    for which in [0, 1, 1, 0] {
+        let (rows, mib) = if which == 0 {
+            let servers = Side::AsZooKeeper(synod.clone()).start(root, 3)?;
+            let at = ZOOKEEPER_PORTS.map(|port| format!("127.0.0.1:{port}")).join(",");
+            (all_rows(&at, &|| servers.cpu())?, servers.memory_mib().0)
+        } else {
+            let servers = Ensemble::start(root, Path::new("java"), &jars)?;
+            (all_rows(&zookeepers(), &|| servers.cpu())?, servers.memory_mib())
+        };
+        samples.iter_mut().zip(rows).for_each(|(row, sample)| row[which].push(sample));
+        memory[which] += mib / 2.0;
+    }
+    let mut text = format!(
+        "Machine: {}; load and all servers on it. Peer: ZooKeeper 3.9.6 (Maven, default settings). Three servers a side, \
+         which take all rows one after the other; data of 256 bytes; each session has a connection of its own and one request \
+         open. {seconds} s a row after {WARM_UP} s that are not counted, two runs a side, interleaved A B B A; the spread is that of the \
+         four ratios. Both sides sync their logs before they acknowledge.\n\n\
+         | load | Synod /s | ZooKeeper /s | ratio (spread) | p99 ms: Synod, ZooKeeper | server CPU s per 1,000: Synod, ZooKeeper | \
+         bar |\n|---|---|---|---|---|---|---|\n",
+        machine()
+    );
+    for ((name, _), [own, peer]) in ROWS.iter().zip(&samples) {
+        let both = |of: fn(&Sample) -> f64| (mean(own, of), mean(peer, of));
+        let (rate, p99, cpu) =
+            (both(|s| s.per_second), both(|s| s.p99_ms), both(|s| s.cpu_s_per_1000));
+        let _ = writeln!(
+            text,
+            "| {name} | {:.0} | {:.0} | {} | {:.1}, {:.1} | {:.3}, {:.3} | 2 |",
+            rate.0,
+            rate.1,
+            ratio(own, peer),
+            p99.0,
+            p99.1,
+            cpu.0,
+            cpu.1
+        );
+    }
+    let [own, peer] = memory;
+    let _ = writeln!(
+        text,
+        "\nMemory of the three servers after all rows, without mapped files: Synod {own:.0} MiB, ZooKeeper {peer:.0} MiB, ratio \
+         {:.2} (bar 0.5).",
+        own / peer
+    );
+    eprint!("{text}");
+    write_part(&root.join("docs/internals/performance.md"), "compare zookeeper", &text)
+}
+
+pub(super) struct Ensemble {
+    children: Vec<Child>,
+    dir: PathBuf,
+}
+
+impl Drop for Ensemble {
+    fn drop(&mut self) {
+        for child in &mut self.children {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+        let _ = std::fs::remove_dir_all(&self.dir);
+    }
+}
+
+pub(super) fn zookeepers() -> String {
+    PORTS.map(|[client, ..]| format!("127.0.0.1:{client}")).join(",")
+}
+
+impl Ensemble {
+    /// Three fresh servers with default settings, but for where they are.
+    pub fn start(root: &Path, java: &Path, jars: &str) -> Result<Ensemble, String> {
+        let mut all = Ensemble { children: Vec::new(), dir: fresh_dir(root, "zookeeper")? };
+        for (i, [client, ..]) in PORTS.iter().enumerate() {
+            let dir = all.dir.join(format!("n{i}"));
+            std::fs::create_dir_all(&dir).map_err(|e| e.to_string())?;
+            let mut settings = format!(
+                "tickTime=2000\ninitLimit=10\nsyncLimit=5\nmaxClientCnxns=0\nadmin.enableServer=false\n\
+                 4lw.commands.whitelist=srvr\nclientPortAddress=127.0.0.1\nclientPort={client}\ndataDir={}\n",
+                dir.display()
+            );
+            for (n, [_, peer, election]) in PORTS.iter().enumerate() {
+                let _ = writeln!(settings, "server.{}=127.0.0.1:{peer}:{election}", n + 1);
+            }
+            let file = dir.join("zoo.cfg");
+            let written = std::fs::write(&file, settings)
+                .and_then(|()| std::fs::write(dir.join("myid"), format!("{}\n", i + 1)));
+            written.map_err(|e| format!("{}: {e}", dir.display()))?;
+            let main = "org.apache.zookeeper.server.quorum.QuorumPeerMain";
+            let args = ["-cp", jars, main, &file.to_string_lossy()].map(str::to_owned);
+            all.children.push(spawn(java, &args, &all.dir.join(format!("log{i}")))?);
+        }
+        all.ready()?;
+        Ok(all)
+    }
+
+    /// Until each says that it leads or follows.
+    fn ready(&self) -> Result<(), String> {
+        let begun = Instant::now();
+        for [client, ..] in PORTS {
+            while !told(client).contains("\nMode: ") {
+                if begun.elapsed() > READY_WITHIN {
+                    return Err(format!(
+                        "the ZooKeeper at port {client} is not ready after a minute"
+                    ));
+                }
+                std::thread::sleep(Duration::from_millis(100));
+            }
+        }
+        Ok(())
+    }
+
+    pub fn cpu(&self) -> f64 {
+        self.children.iter().map(|c| cpu_of(c.id())).sum()
+    }
+
+    /// Without mapped files.
+    fn memory_mib(&self) -> f64 {
+        self.children.iter().map(|c| status_kib(c.id(), "RssAnon:")).sum::<f64>() / 1024.0
+    }
+}
+
+/// What a ZooKeeper says of itself.
+fn told(port: u16) -> String {
+    let mut text = String::new();
+    let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else { return text };
+    let _ = stream.set_read_timeout(Some(Duration::from_secs(5)));
+    let _ = stream.write_all(b"srvr");
+    let _ = stream.read_to_string(&mut text);
+    text
+}
+
+/// A run that is not counted, and one that is.
+pub(super) fn counted(
+    run: impl Fn(&str) -> Result<serde_json::Value, String>,
+    cpu: impl Fn() -> f64,
+    seconds: &str,
+) -> Result<Sample, String> {
+    run(WARM_UP)?;
+    let before = cpu();
+    let line = run(seconds)?;
+    let spent = cpu() - before;
+    let number = |name: &str| line[name].as_f64().unwrap_or(0.0);
+    if number("failed") > 0.0 {
+        return Err(format!("some clients failed: {line}"));
+    }
+    Ok(Sample {
+        per_second: number("per_second"),
+        p99_ms: number("p99_ms"),
+        cpu_s_per_1000: spent * 1_000.0 / number("ok").max(1.0),
+    })
+}
+
+/// The last line that a program writes, which is JSON.
+pub(super) fn answer(command: &mut Command) -> Result<serde_json::Value, String> {
+    let out = command.output().map_err(|e| e.to_string())?;
+    let text = String::from_utf8_lossy(&out.stdout);
+    let line = text.lines().last().and_then(|l| serde_json::from_str(l).ok());
+    line.ok_or_else(|| format!("{command:?}: {}", String::from_utf8_lossy(&out.stderr)))
+}
