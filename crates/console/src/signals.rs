@@ -252,6 +252,7 @@ impl Watched {
             }
         });
         let (asks, requests, open) = self.own.clients.demand().most(ASKS);
+        let (vain, ..) = self.own.clients.vain().most(ASKS);
         let deaf = self.own.clients.demand().all_deaf();
         let (clock, up) = (SystemTime::now(), self.since.elapsed());
         let mut signals = Signals {
@@ -279,6 +280,7 @@ impl Watched {
             requests,
             open,
             asks: asks.into_iter().map(told).collect(),
+            vain: vain.into_iter().map(told).collect(),
             deaf: deaf.into_iter().map(|(from, streams)| (from.to_string(), streams)).collect(),
             election_ms: self.own.election_ms,
             jobs: (self.own.jobs)(),

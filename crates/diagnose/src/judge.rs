@@ -92,6 +92,7 @@ pub fn judge(nodes: Vec<Node>, services: &[Service]) -> Diagnosis {
     incidents.extend(links::slow(&nodes));
     incidents.extend(links::lossy(&nodes));
     incidents.extend(load::leases(&nodes));
+    incidents.extend(load::collisions(&nodes));
     incidents.extend(load::deaf(&nodes));
     incidents.extend(load::deadlock(&nodes));
     incidents.extend(forgot::incidents(&nodes));

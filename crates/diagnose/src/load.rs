@@ -1,5 +1,5 @@
-//! What clients do to a cluster: who asks for most of all, who does not read what it is sent, and
-//! leases that end by the hundred.
+//! What clients do to a cluster: who asks for most of all, who does not read what it is sent, who loses
+//! its leases, and whose writes collide.
 
 use crate::judge::{Certainty, Incident, told};
 use crate::signals::{Asks, Node, Signals, Waits};
@@ -12,6 +12,13 @@ pub(crate) const RATE: f64 = 100.0;
 const OPEN: f64 = 1.0;
 /// So many leases that end within ten seconds are no usual end.
 const LEASES: u64 = 100;
+/// Fewer are none either, if a client still wanted them: it renewed them when they had ended.
+const LEASES_WANTED: u64 = 20;
+/// Transactions collide if so many a second, and this part of their kind, find their condition false.
+const COLLIDE_RATE: f64 = 50.0;
+const COLLIDE_PART: f64 = 0.8;
+/// What transactions are called among the requests.
+const TXN: &str = "KV/Txn";
 
 /// Sums over nodes.
 #[derive(Default)]
@@ -79,18 +86,84 @@ pub(crate) fn deaf(nodes: &[Node]) -> Vec<Incident> {
     all.map(one).collect()
 }
 
+/// Requests a second at all nodes, by client and by what their keys begin with.
+fn rates<'a>(all: impl Iterator<Item = &'a Asks>) -> BTreeMap<(&'a str, &'a str), f64> {
+    let mut sums = BTreeMap::new();
+    all.for_each(|asks| *sums.entry((&*asks.client, &*asks.keys)).or_default() += asks.rate);
+    sums
+}
+
 /// Leases that ended by themselves, and their keys with them.
 pub(crate) fn leases(nodes: &[Node]) -> Option<Incident> {
     let ended = told(nodes).map(|(_, signals)| signals.leases_ended).max()?;
-    (ended >= LEASES).then(|| Incident {
-        cause: "leases ended",
-        node: String::new(),
-        what: format!("{ended} leases ended within seconds"),
-        certainty: Certainty::Certain,
-        harm: "the keys that hung on them are gone: locks, elections, registrations".into(),
-        evidence: vec!["nobody renewed them in time".into()],
-        remedy: "look for a client that died, or was cut off; if none was, grant leases for longer"
-            .into(),
+    let vain = told(nodes).flat_map(|(_, signals)| &signals.vain);
+    let late = rates(vain.filter(|asks| asks.call.ends_with("KeepAlive")));
+    let late = late.into_iter().max_by(|a, b| a.1.total_cmp(&b.1));
+    let harm = "their keys are gone: locks, elections, registrations".into();
+    let (certainty, since_ms) = (Certainty::Certain, None);
+    match late.filter(|_| ended >= LEASES_WANTED) {
+        Some(((client, _), rate)) => Some(Incident {
+            cause: "leases renewed late",
+            node: client.into(),
+            what: format!("{client} loses its leases: it renews them too late"),
+            evidence: vec![
+                format!("{ended} leases ended within seconds"),
+                format!(
+                    "{rate:.0} renewals a second come from {client} for leases that have ended"
+                ),
+            ],
+            remedy: format!(
+                "let {client} renew after a third of a lease's time, or grant leases for longer; look \
+                 whether it pauses or is short of processors"
+            ),
+            harm,
+            certainty,
+            since_ms,
+        }),
+        None => (ended >= LEASES).then(|| Incident {
+            cause: "leases ended",
+            node: String::new(),
+            what: format!("{ended} leases ended within seconds"),
+            evidence: vec!["nobody renewed them in time".into()],
+            remedy:
+                "look for a client that died, or was cut off; if none was, grant leases for longer"
+                    .into(),
+            harm,
+            certainty,
+            since_ms,
+        }),
+    }
+}
+
+/// Compare-and-swaps of which most are lost: each is agreed on and synced, and changes nothing.
+pub(crate) fn collisions(nodes: &[Node]) -> Option<Incident> {
+    let of = |list: fn(&Signals) -> &[Asks]| {
+        rates(told(nodes).flat_map(|(_, signals)| list(signals)).filter(|asks| asks.call == TXN))
+    };
+    let (lost, all) = (of(|signals| &signals.vain), of(|signals| &signals.asks));
+    let mut by_keys: BTreeMap<&str, (f64, f64)> = BTreeMap::new();
+    for (kind, rate) in &all {
+        let sums = by_keys.entry(kind.1).or_default();
+        *sums = (sums.0 + lost.get(kind).map_or(0.0, |lost| lost.min(*rate)), sums.1 + rate);
+    }
+    by_keys.retain(|_, (lost, all)| *lost >= COLLIDE_RATE && *lost >= *all * COLLIDE_PART);
+    let (keys, (rate, of_all)) = by_keys.into_iter().max_by(|a, b| a.1.0.total_cmp(&b.1.0))?;
+    let losers = lost.into_iter().filter(|(kind, _)| kind.1 == keys);
+    let ((client, _), _) = losers.max_by(|a, b| a.1.total_cmp(&b.1))?;
+    Some(Incident {
+        cause: "writes collide",
+        node: keys.into(),
+        what: format!("Most transactions on {keys} find their condition false"),
+        certainty: Certainty::Likely,
+        harm: "their clients try again and again, and each try costs the cluster a write".into(),
+        evidence: vec![
+            format!("{rate:.0} of {of_all:.0} a second do ({:.0} %)", rate / of_all * 100.0),
+            format!("{client} sends most of these"),
+        ],
+        remedy:
+            "let the clients wait for a random time before they try again, take a lock first, or \
+                 spread their writes over several keys"
+                .into(),
         since_ms: None,
     })
 }
@@ -173,6 +246,35 @@ mod tests {
         let why =
             ["db1:7 waits for the lock a, which db2:8 holds", "db2:8 waits until db1:7 is over"];
         assert_eq!(found.map(|incident| incident.evidence), Some(why.map(str::to_owned).to_vec()));
+    }
+
+    #[test]
+    fn who_renews_what_has_ended_is_named() {
+        let with = |leases_ended| {
+            let vain = vec![
+                asks("10.0.0.7", "KV/Txn", 90.0, 0.0),
+                asks("ann@10.0.0.8", "Lease/LeaseKeepAlive", 3.0, 0.0),
+            ];
+            leases(&[node(Signals { leases_ended, vain, ..Signals::default() })])
+                .map(|i| (i.cause, i.node))
+        };
+        assert_eq!(with(30), Some(("leases renewed late", "ann@10.0.0.8".into())));
+        // It renews one that it lost long ago.
+        assert_eq!(with(0), None);
+    }
+
+    #[test]
+    fn transactions_collide_if_many_and_most_are_lost() {
+        let with = |lost: f64, all: f64| {
+            let at = |client| Signals {
+                asks: vec![asks(client, "KV/Txn", all, 1.0), asks(client, "KV/Range", 900.0, 1.0)],
+                vain: vec![asks(client, "KV/Txn", lost, 0.0)],
+                ..Signals::default()
+            };
+            collisions(&[node(at("10.0.0.7")), node(at("10.0.0.8"))]).map(|i| i.evidence[0].clone())
+        };
+        assert_eq!(with(490.0, 500.0).as_deref(), Some("980 of 1000 a second do (98 %)"));
+        assert_eq!((with(200.0, 500.0), with(10.0, 10.0)), (None, None));
     }
 
     #[test]

@@ -76,6 +76,8 @@ pub struct Signals {
     pub open: f64,
     /// Who asks for most.
     pub asks: Vec<Asks>,
+    /// Who asks in vain most: renews what has ended, or writes on a condition that does not hold.
+    pub vain: Vec<Asks>,
     /// Clients that do not read what their watches are sent, and on how many streams.
     pub deaf: Vec<(String, u64)>,
     /// Leases that nobody renewed in time.

@@ -173,6 +173,13 @@ impl Etcd {
         &self.0.metrics.connections
     }
 
+    /// Whoever asks now has made this call in vain, for this key.
+    pub(crate) fn note_vain(&self, call: &str, key: &[u8]) {
+        use crate::access::{from, who};
+        let kind = || Some(synod_http::Kind::new(from()?, who().user().cloned(), call, key));
+        self.connections().vain().note(0, kind);
+    }
+
     pub(crate) fn handle(&self) -> &Handle {
         self.keyspace().handle()
     }

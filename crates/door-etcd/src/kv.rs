@@ -148,9 +148,13 @@ impl Etcd {
         if shown.fence.is_none() && txn.only_reads() {
             return door.read_txn(txn, serializable, make).await;
         }
+        let compared = txn.compare.first().map(|first| first.range.key.clone());
         let (outcome, header) = door.write(Op::Txn(txn), shown).await?;
         match outcome {
             Outcome::Txn(result) => {
+                if let Some(key) = compared.filter(|_| !result.succeeded) {
+                    self.note_vain("KV/Txn", &key);
+                }
                 let all = size_of(&result.responses);
                 let made = move || make(convert::txn_response(result, &header));
                 door.keyspace().make_of(all, made).await.map_err(error::of)

@@ -58,6 +58,9 @@ impl Lease for Etcd {
                 // Taken before the renewal, so that it never claims more than was seen.
                 let header = Some(door.header_now());
                 let ttl = lease::renew(door.keyspace(), id).await.map_err(error::of)?;
+                if ttl <= 0 {
+                    door.note_vain("Lease/LeaseKeepAlive", b"");
+                }
                 Ok(pb::LeaseKeepAliveResponse { header, id, ttl })
             }
         });

@@ -40,6 +40,7 @@ pub struct Counts {
     refused_to_one: AtomicU64,
     tls: OnceLock<Arc<Tls>>,
     demand: Arc<Demand>,
+    vain: Demand,
     /// By API and status.
     calls: Arc<Mutex<BTreeMap<(String, u16), Calls>>>,
     /// Clients are asked to go elsewhere.
@@ -128,6 +129,12 @@ impl Counts {
     /// Who asks for how much.
     pub fn demand(&self) -> &Arc<Demand> {
         &self.demand
+    }
+
+    /// The same of requests that were answered and did not get what they were for: a renewal that came too
+    /// late, a write whose condition did not hold.
+    pub fn vain(&self) -> &Demand {
+        &self.vain
     }
 
     pub(crate) fn shows(&self, tls: &Arc<Tls>) {

@@ -20,8 +20,11 @@ type Renewal = Pin<Box<dyn Future<Output = Result<(i64, Renewed), Status>> + Sen
 
 /// Renews a session of the caller's; `known`: what its stream has learnt of it.
 async fn renew(door: Etcd, session: i64, known: Option<Known>) -> Result<(i64, Renewed), Status> {
-    let renewed = session::keep_alive(door.keyspace(), session, known).await;
-    renewed.map(|renewed| (session, renewed)).map_err(error::of)
+    let renewed = session::keep_alive(door.keyspace(), session, known).await.map_err(error::of)?;
+    if renewed.ttl_s <= 0 {
+        door.note_vain("Session/KeepAlive", b"");
+    }
+    Ok((session, renewed))
 }
 
 fn answer((session, renewed): (i64, Renewed)) -> v1::SessionKeepAliveResponse {

@@ -157,6 +157,18 @@ const FAULTS: &[Fault] = &[
     ),
     fault("client that dies with its leases", ("leases ended", ""), Stage::leases, Stage::quiet),
     fault(
+        "client that renews too late",
+        ("leases renewed late", "client"),
+        Stage::late,
+        Stage::quiet,
+    ),
+    fault(
+        "many writers of one counter",
+        ("writes collide", "counter"),
+        Stage::collide,
+        Stage::quiet,
+    ),
+    fault(
         "locks taken in different orders",
         ("deadlock", ""),
         |s| {
@@ -343,6 +355,64 @@ impl Stage {
         });
     }
 
+    /// Workers that renew their leases of two seconds after three, and then take new ones.
+    fn late(&mut self) {
+        let url = format!("http://{}", self.cluster.endpoint(self.leader));
+        let runtime = self.client();
+        let channel =
+            runtime.block_on(async { Channel::from_shared(url).expect("a URL").connect_lazy() });
+        for worker in 0..20 {
+            let mut client = LeaseClient::new(channel.clone());
+            runtime.spawn(async move {
+                tokio::time::sleep(Duration::from_millis(150 * worker)).await;
+                let grant = pb::LeaseGrantRequest { ttl: 2, ..Default::default() };
+                while let Ok(lease) = client.lease_grant(grant).await {
+                    tokio::time::sleep(Duration::from_secs(3)).await;
+                    let renewal = pb::LeaseKeepAliveRequest { id: lease.into_inner().id };
+                    if let Ok(answers) = client.lease_keep_alive(tokio_stream::once(renewal)).await
+                    {
+                        let _ = answers.into_inner().message().await;
+                    }
+                }
+            });
+        }
+    }
+
+    /// Workers that read a counter, and write it if nobody else has.
+    fn collide(&mut self) {
+        let url = format!("http://{}", self.cluster.endpoint(self.leader));
+        let runtime = self.client();
+        let channel =
+            runtime.block_on(async { Channel::from_shared(url).expect("a URL").connect_lazy() });
+        let together = std::sync::Arc::new(tokio::sync::Barrier::new(30));
+        for _ in 0..30 {
+            let (mut kv, together) = (KvClient::new(channel.clone()), together.clone());
+            runtime.spawn(async move {
+                let read = pb::RangeRequest { key: "counter".into(), ..Default::default() };
+                while let Ok(found) = kv.range(read.clone()).await {
+                    let revision = found.into_inner().kvs.first().map_or(0, |kv| kv.mod_revision);
+                    let unchanged = pb::Compare {
+                        key: "counter".into(),
+                        target: pb::compare::CompareTarget::Mod.into(),
+                        target_union: Some(pb::compare::TargetUnion::ModRevision(revision)),
+                        ..Default::default()
+                    };
+                    let put = pb::PutRequest { key: "counter".into(), ..Default::default() };
+                    let put =
+                        pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
+                    let txn = pb::TxnRequest {
+                        compare: vec![unchanged],
+                        success: vec![put],
+                        failure: vec![],
+                    };
+                    together.wait().await;
+                    let _ = kv.txn(txn).await;
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+            });
+        }
+    }
+
     fn fill(&mut self) {
         block_on(async {
             let mut kv = self.cluster.kv(self.leader);
@@ -414,8 +484,15 @@ impl Stage {
                 ends.sort();
                 ends.join("-")
             }
+            "client" => self.client_address(),
             other => other.to_owned(),
         }
+    }
+
+    /// The address by which this process reaches the leader.
+    fn client_address(&self) -> String {
+        let stream = std::net::TcpStream::connect(self.cluster.endpoint(self.leader));
+        stream.and_then(|stream| stream.local_addr()).expect("it listens").ip().to_string()
     }
 }
 
