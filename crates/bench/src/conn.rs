@@ -2,19 +2,22 @@
 //! measures.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use http::{Request, Uri};
-use http_body_util::{BodyExt, Full};
-use hyper::client::conn::http2::{self, SendRequest};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use h2::client::{Builder, SendRequest};
+use http::uri::{Authority, Scheme};
+use http::{HeaderValue, Request, Uri, header};
 use prost::Message;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
+use tokio::task::JoinHandle;
 
 /// One connection to an endpoint; clones share it.
 #[derive(Clone)]
 pub struct Conn {
-    send: SendRequest<Full<Bytes>>,
-    authority: String,
+    send: SendRequest<Bytes>,
+    authority: Authority,
+    /// Reads and writes it.
+    task: Arc<JoinHandle<Result<(), h2::Error>>>,
 }
 
 impl Conn {
@@ -28,34 +31,27 @@ impl Conn {
             .map_err(|_| format!("{authority} does not answer"))?
             .map_err(|e| format!("cannot reach {authority}: {e}"))?;
         stream.set_nodelay(true).map_err(|e| e.to_string())?;
-        let (send, connection) = http2::Builder::new(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .initial_stream_window_size(4 << 20)
+        let (send, connection) = Builder::new()
+            .initial_window_size(4 << 20)
             .initial_connection_window_size(64 << 20)
-            .handshake(TokioIo::new(stream))
+            .handshake(stream)
             .await
             .map_err(|e| format!("{authority} does not speak HTTP/2: {e}"))?;
-        tokio::spawn(connection);
-        Ok(Conn { send, authority })
+        let authority = authority.parse().map_err(|e| format!("{authority}: {e}"))?;
+        Ok(Conn { send, authority, task: Arc::new(tokio::spawn(connection)) })
     }
 
     /// Whether it broke.
     pub fn is_closed(&self) -> bool {
-        self.send.is_closed()
+        self.task.is_finished()
     }
 
-    fn request(&self, path: &str, message: Bytes) -> Result<Request<Full<Bytes>>, String> {
-        let uri = Uri::builder()
-            .scheme("http")
-            .authority(self.authority.as_str())
-            .path_and_query(path)
-            .build()
-            .map_err(|e| e.to_string())?;
-        Request::post(uri)
-            .header("content-type", "application/grpc")
-            .header("te", "trailers")
-            .body(Full::new(message))
-            .map_err(|e| e.to_string())
+    fn request(&self, path: &str) -> http::Result<Request<()>> {
+        let uri = Uri::builder().scheme(Scheme::HTTP).authority(self.authority.clone());
+        Request::post(uri.path_and_query(path).build()?)
+            .header(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"))
+            .header(header::TE, HeaderValue::from_static("trailers"))
+            .body(())
     }
 
     /// One message out, one message in.
@@ -64,26 +60,34 @@ impl Conn {
         path: &str,
         message: Bytes,
     ) -> Result<O, String> {
-        let request = self.request(path, message)?;
-        let response = self.send.clone().send_request(request).await.map_err(|e| e.to_string())?;
+        let words = |e: h2::Error| e.to_string();
+        let request = self.request(path).map_err(|e| e.to_string())?;
+        let mut send = self.send.clone().ready().await.map_err(words)?;
+        let (response, mut body) = send.send_request(request, false).map_err(words)?;
+        body.send_data(message, true).map_err(words)?;
+        let response = response.await.map_err(words)?;
         check(response.headers())?;
-        let body = response.into_body().collect().await.map_err(|e| e.to_string())?;
-        if let Some(trailers) = body.trailers() {
-            check(trailers)?;
+        let (mut body, mut bytes) = (response.into_body(), BytesMut::new());
+        while let Some(piece) = body.data().await.transpose().map_err(words)? {
+            bytes.extend_from_slice(&piece);
+            body.flow_control().release_capacity(piece.len()).map_err(words)?;
         }
-        let bytes = body.to_bytes();
+        if let Some(trailers) = body.trailers().await.map_err(words)? {
+            check(&trailers)?;
+        }
         if bytes.len() < 5 {
             return Err("an answer without a message".into());
         }
-        O::decode(bytes.slice(5..)).map_err(|e| e.to_string())
+        O::decode(bytes.freeze().slice(5..)).map_err(|e| e.to_string())
     }
 }
 
 fn check(headers: &http::HeaderMap) -> Result<(), String> {
-    match tonic::Status::from_header_map(headers).filter(|s| s.code() != tonic::Code::Ok) {
-        None => Ok(()),
-        Some(status) => Err(format!("status {}: {}", status.code() as i32, status.message())),
+    if headers.get("grpc-status").is_none_or(|status| status == "0") {
+        return Ok(());
     }
+    let status = tonic::Status::from_header_map(headers);
+    Err(status.map_or_else(String::new, |s| format!("status {}: {}", s.code() as i32, s.message())))
 }
 
 /// A message as it stands on the wire.

@@ -28,25 +28,36 @@ pub(crate) fn read(entry: &Entry, observed: bool) -> Result<Agreement, String> {
     let broken = |e: &dyn std::fmt::Display| {
         format!("the agreed entry {index} cannot be applied: {e}; its bytes must have been damaged")
     };
-    let (origin, ticket, encoded) = match entry.kind {
-        EntryKind::Noop => (NodeId::NONE, 0, Vec::new()),
+    let mut agreement = Agreement {
+        index,
+        term,
+        origin: NodeId::NONE,
+        ticket: 0,
+        commands: Vec::with_capacity(1),
+        encoded: Vec::new(),
+    };
+    let mut add = |command: Bytes| {
+        agreement.encoded.extend(observed.then(|| command.clone()));
+        Command::decode(command).map(|command| agreement.commands.push(command)).map_err(|e| {
+            format!("the agreed entry {index} is not a command that this version knows: {e}")
+        })
+    };
+    (agreement.origin, agreement.ticket) = match entry.kind {
+        EntryKind::Noop => (NodeId::NONE, 0),
         EntryKind::Command => {
             let (origin, ticket, command) = open(entry.data.clone()).map_err(|e| broken(&e))?;
-            (origin, ticket, vec![command])
+            add(command)?;
+            (origin, ticket)
         }
         EntryKind::Config => {
             let (_, context) =
                 Membership::decode_entry(entry.data.clone()).map_err(|e| broken(&e))?;
             let context = ConfigContext::decode(context).map_err(|e| broken(&e))?;
-            (context.origin, context.ticket, context.commands)
+            context.commands.into_iter().try_for_each(add)?;
+            (context.origin, context.ticket)
         }
     };
-    let kept = if observed { encoded.clone() } else { Vec::new() };
-    let commands = encoded.into_iter().map(Command::decode).collect::<Result<_, _>>();
-    let commands = commands.map_err(|e| {
-        format!("the agreed entry {index} is not a command that this version knows: {e}")
-    })?;
-    Ok(Agreement { index, term, origin, ticket, commands, encoded: kept })
+    Ok(agreement)
 }
 
 /// The state takes the commands of one entry in. An error is the store's, and fatal.

@@ -3,8 +3,8 @@
 
 use crate::etcd::{ETCD_VERSION, Etcd};
 use crate::families::METRICS;
+use crate::hot::HOT_PATHS;
 use crate::metrics::CODE_NAMES;
-use crate::server::HOT_PATHS;
 use synod_host::metrics::PeerMetrics;
 use synod_metrics::{Counter, Page};
 

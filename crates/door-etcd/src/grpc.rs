@@ -26,28 +26,11 @@ pub(crate) fn wants_leader(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|v| v == "true")
 }
 
-/// Runs one call, which answers with a [`frame`].
-pub(crate) async fn unary<I, O, F>(
+/// The one message of a call.
+pub(crate) async fn read_message<I: Message + Default>(
     body: Incoming,
     bytes_max: usize,
-    call: impl FnOnce(I) -> F,
-    make: impl FnOnce(O) -> Bytes,
-) -> (Response<Body>, Code)
-where
-    I: Message + Default,
-    F: Future<Output = Result<O, Status>>,
-{
-    let result = match read_message(body, bytes_max).await {
-        Ok(message) => call(message).await,
-        Err(status) => Err(status),
-    };
-    match result {
-        Ok(message) => (ok(make(message)), Code::Ok),
-        Err(status) => (refused(&status), status.code()),
-    }
-}
-
-async fn read_message<I: Message + Default>(body: Incoming, bytes_max: usize) -> Result<I, Status> {
+) -> Result<I, Status> {
     let bytes = read_body(body, bytes_max + 5).await?;
     if bytes.len() < 5 {
         return Err(Status::internal("a gRPC message has at least five bytes"));
@@ -113,7 +96,8 @@ pub(crate) fn frame<O: Message>(message: O) -> Bytes {
     bytes.freeze()
 }
 
-fn ok(message: Bytes) -> Response<Body> {
+/// An answer of one [`frame`].
+pub(crate) fn ok(message: Bytes) -> Response<Body> {
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
     response(Body::Whole(Some(message), Some(trailers)), None)

@@ -32,6 +32,7 @@ mod families;
 mod gateway;
 mod grpc;
 mod health;
+mod hot;
 mod kv;
 mod lease;
 mod lock;

@@ -3,7 +3,7 @@
 
 use crate::access::{Asker, asker, at_once, from, who};
 use crate::gateway::POOL;
-use crate::server::HOT_PATHS;
+use crate::hot::HOT_PATHS;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue};
 use http_body::{Body, Frame};

@@ -1,16 +1,17 @@
 //! Which of etcd's calls and pages a request is for.
 
 use crate::access::{Asker, asked_by};
-use crate::coord::{check_fence, shown_by};
+use crate::coord::check_fence;
 use crate::etcd::Etcd;
 use crate::grpc::{self, AnswersBody, MessageReader, StreamBody};
+use crate::hot::Hot;
 use crate::metrics::{Counted, Started};
 use crate::watch::stream::WatchStream;
 use crate::{error, gateway, pages, services};
 use bytes::BytesMut;
 use http::{HeaderValue, Response};
 use synod_etcd_proto::etcdserverpb as pb;
-use synod_http::{Answer, Api, Body, Caller, Refusal, Request, Sources, Subject, is_grpc, respond};
+use synod_http::{Answer, Api, Body, Caller, Refusal, Request, Sources, is_grpc, respond};
 use synod_mvcc::FIRST_CELL;
 use synod_services::cells::number_of;
 use synod_txn::CELL_HEADER;
@@ -57,10 +58,8 @@ impl Api for Site {
         if request.headers().contains_key(CELL_HEADER) {
             return Box::pin(asked_by(asker, self.clone().in_named_cell(request)));
         }
-        let hot = request.uri().path().strip_prefix("/etcdserverpb.KV/").and_then(Hot::of);
-        match hot.filter(|_| grpc::is_plain(&request)) {
-            // Room for one of these calls alone: a box for any call takes longer to fill.
-            Some(call) => Box::pin(asked_by(asker, respond_hot(self.door.clone(), call, request))),
+        match Hot::of(&request) {
+            Some(call) => call.answer(&self.door, asker, request),
             None => Box::pin(asked_by(asker, self.clone().respond(request))),
         }
     }
@@ -225,90 +224,4 @@ fn grpc_response(body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     response.headers_mut().insert("content-type", HeaderValue::from_static("application/grpc"));
     response
-}
-
-/// The calls that run on the bare stream, in the order of [`HOT_PATHS`].
-#[derive(Clone, Copy)]
-enum Hot {
-    Range,
-    Put,
-    Delete,
-    Txn,
-}
-
-/// Their paths, for the metrics.
-pub(crate) const HOT_PATHS: [&str; 4] = [
-    "/etcdserverpb.KV/Range",
-    "/etcdserverpb.KV/Put",
-    "/etcdserverpb.KV/DeleteRange",
-    "/etcdserverpb.KV/Txn",
-];
-
-impl Hot {
-    fn of(method: &str) -> Option<Hot> {
-        match method {
-            "Range" => Some(Hot::Range),
-            "Put" => Some(Hot::Put),
-            "DeleteRange" => Some(Hot::Delete),
-            "Txn" => Some(Hot::Txn),
-            _ => None,
-        }
-    }
-}
-
-async fn respond_hot(door: Etcd, call: Hot, request: Request) -> Response<Body> {
-    let started = door.call_metrics().start_hot(call as usize).traced(request.headers());
-    let mut asked = Subject::default();
-    let (response, code) = answer_hot(&door, call, request, &mut asked).await;
-    started.handled_asked(code, &asked);
-    response
-}
-
-async fn answer_hot(
-    door: &Etcd,
-    call: Hot,
-    request: Request,
-    asked: &mut Subject,
-) -> (Response<Body>, Code) {
-    if grpc::wants_leader(request.headers()) && door.handle().leader().is_none() {
-        let status = error::no_leader();
-        return (grpc::refused(&status), status.code());
-    }
-    let most = door.message_bytes_max();
-    let checked = check_fence(request.headers(), HOT_PATHS[call as usize]);
-    let shown = match checked.and_then(|()| shown_by(request.headers())) {
-        Ok(shown) => shown,
-        Err(status) => return (grpc::refused(&status), status.code()),
-    };
-    let body = request.into_body();
-    match call {
-        Hot::Range => {
-            let call = |m: pb::RangeRequest| {
-                *asked = Subject { key: m.key.clone(), revision: m.revision };
-                door.range_as(m, grpc::frame)
-            };
-            grpc::unary(body, most, call, |bytes| bytes).await
-        }
-        Hot::Put => {
-            let call = |m: pb::PutRequest| {
-                asked.key = m.key.clone();
-                door.put(m, shown)
-            };
-            grpc::unary(body, most, call, grpc::frame).await
-        }
-        Hot::Delete => {
-            let call = |m: pb::DeleteRangeRequest| {
-                asked.key = m.key.clone();
-                door.delete_range_as(m, shown, grpc::frame)
-            };
-            grpc::unary(body, most, call, |bytes| bytes).await
-        }
-        Hot::Txn => {
-            let call = |m: pb::TxnRequest| {
-                asked.key = m.compare.first().map(|c| c.key.clone()).unwrap_or_default();
-                door.txn_as(m, shown, grpc::frame)
-            };
-            grpc::unary(body, most, call, |bytes| bytes).await
-        }
-    }
 }

@@ -7,6 +7,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use synod_wal::Disk;
 
+/// A new segment is filled in pieces of this size. Linux keeps a file in pieces as large as the writes that
+/// made it, and passes over all of a piece whenever a part of it is written and synced.
+const ZEROS_AT_ONCE: usize = 16 << 10;
+
 /// A directory of the journal.
 pub struct FileDisk {
     dir: PathBuf,
@@ -72,7 +76,7 @@ impl Disk for FileDisk {
 
     fn create(&mut self, name: &str, len: u64) -> io::Result<()> {
         let mut file = File::create(self.dir.join(name))?;
-        let zeros = vec![0u8; 1 << 20];
+        let zeros = vec![0u8; ZEROS_AT_ONCE];
         let mut left = len;
         while left > 0 {
             let n = left.min(zeros.len() as u64) as usize;

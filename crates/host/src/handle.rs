@@ -106,7 +106,7 @@ impl Handle {
             return Err(RequestError::Failed(Failure::Refused(Refusal::Overloaded)));
         }
         let (tx, rx) = oneshot::channel();
-        self.0.mailbox.push(ToCore::Ask(ask, tx));
+        self.0.mailbox.push_with_others(ToCore::Ask(ask, tx)).await;
         match rx.await {
             Ok(result) => result.map_err(RequestError::Failed),
             Err(_) => Err(RequestError::Stopped),

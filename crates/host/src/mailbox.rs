@@ -12,6 +12,8 @@ const ASKED_BYTES_MAX: usize = 64 << 20;
 pub(crate) struct Mailbox<T> {
     items: Mutex<Vec<T>>,
     woken: AtomicBool,
+    /// A task has pushed, and sees to it that the reader is woken.
+    gathered: AtomicBool,
     notify: Notify,
     /// How often everything was taken.
     takes: AtomicU64,
@@ -24,6 +26,7 @@ impl<T> Mailbox<T> {
         Mailbox {
             items: Mutex::new(Vec::new()),
             woken: AtomicBool::new(false),
+            gathered: AtomicBool::new(false),
             notify: Notify::new(),
             takes: AtomicU64::new(0),
             asked: AtomicUsize::new(0),
@@ -49,6 +52,23 @@ impl<T> Mailbox<T> {
         self.wake();
     }
 
+    /// For tasks: the reader is woken when the other tasks that can run now have pushed theirs, too. It would
+    /// take a turn for each of them otherwise.
+    pub async fn push_with_others(&self, item: T) {
+        /// Also if the task ends meanwhile.
+        struct Wakes<'a>(&'a Notify);
+        impl Drop for Wakes<'_> {
+            fn drop(&mut self) {
+                self.0.notify_one();
+            }
+        }
+        self.items.lock().unwrap_or_else(|e| e.into_inner()).push(item);
+        if !self.gathered.swap(true, Ordering::AcqRel) {
+            let _wakes = Wakes(&self.notify);
+            tokio::task::yield_now().await;
+        }
+    }
+
     pub fn push_all(&self, items: &mut Vec<T>) {
         self.items.lock().unwrap_or_else(|e| e.into_inner()).append(items);
         self.wake();
@@ -63,6 +83,7 @@ impl<T> Mailbox<T> {
     /// Moves everything into `into` (empty before).
     pub fn take(&self, into: &mut Vec<T>) {
         self.woken.store(false, Ordering::Release);
+        self.gathered.store(false, Ordering::Release);
         std::mem::swap(&mut *self.items.lock().unwrap_or_else(|e| e.into_inner()), into);
         self.asked.store(0, Ordering::Relaxed);
         self.takes.fetch_add(1, Ordering::Release);

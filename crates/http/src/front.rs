@@ -5,13 +5,13 @@ use crate::cors;
 use crate::counts::Counts;
 use crate::demand;
 use crate::packed::{packed, takes_gzip};
-use http::header::{CONTENT_TYPE, WWW_AUTHENTICATE};
-use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
+use http::header::{CONTENT_TYPE, DATE, HOST, WWW_AUTHENTICATE};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Version};
 use hyper::body::Incoming;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 use synod_coord::{Kind, Need, Who};
 use synod_metrics::{Page, Source};
 
@@ -84,6 +84,19 @@ pub enum Admission {
 pub fn is_grpc(headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// A request of HTTP/1.1 has one `Host` (RFC 9112, section 3.2): what stands before this server could go by
+/// another than it does.
+fn check_host(request: &Request) -> Result<(), &'static str> {
+    if request.version() > Version::HTTP_11 {
+        return Ok(());
+    }
+    match request.headers().get_all(HOST).iter().count() {
+        0 if request.version() == Version::HTTP_11 => Err("there is no Host header\n"),
+        0 | 1 => Ok(()),
+        _ => Err("there are several Host headers\n"),
+    }
 }
 
 /// Whether a request only reads.
@@ -218,7 +231,12 @@ impl Front {
         request: Request,
         mut caller: Caller,
     ) -> Response<Body> {
+        if let Err(why) = check_host(&request) {
+            pass_over(request.into_body()).await;
+            return page(StatusCode::BAD_REQUEST, why);
+        }
         let is_grpc = is_grpc(request.headers());
+        let lacks_date = !is_grpc && request.version() == Version::HTTP_2;
         let origin = match is_grpc {
             true => None,
             false => cors::allowed(&self.cors, request.headers()),
@@ -280,6 +298,9 @@ impl Front {
         };
         if let Some(origin) = origin {
             cors::tell(response.headers_mut(), origin);
+        }
+        if lacks_date && let Ok(now) = httpdate::fmt_http_date(SystemTime::now()).try_into() {
+            response.headers_mut().entry(DATE).or_insert(now);
         }
         response
     }

@@ -291,7 +291,9 @@ async fn connection(stream: TcpStream, address: SocketAddr, open: Open, listener
     let serving = async {
         if http2 {
             let mut http = http2::Builder::new(TokioExecutor::new());
-            http.timer(TokioTimer::new())
+            // No call of gRPC needs a date, and the front gives one to all else.
+            http.auto_date_header(false)
+                .timer(TokioTimer::new())
                 .keep_alive_interval(KEEPALIVE_EVERY)
                 .keep_alive_timeout(KEEPALIVE_WITHIN)
                 .max_concurrent_streams(streams)

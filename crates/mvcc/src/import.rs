@@ -18,13 +18,13 @@ impl Import {
     /// A live pair; `sub` tells apart the writes of one revision.
     pub fn pair(&mut self, kv: KeyValue, sub: u32) -> StagedPairs {
         self.bytes += records::cost(&kv.key, &kv.value);
-        let (lease, place) = (kv.lease, (kv.mod_revision, sub));
+        let lease = kv.lease;
         let past = Past { deleted: false, kv, sub, prev: None, garbage: 0 }.store();
         let key = past.kv.key;
         let bound = (lease != 0)
             .then(|| (Space::LeaseKeys, records::lease_key_of(lease, &key), bytes::Bytes::new()));
         let live = past.live.map(|live| (Space::Latest, key, live));
-        let event = (Space::History, records::place_key(place), past.event);
+        let event = (Space::History, past.place, past.event);
         live.into_iter().chain([event]).chain(bound).collect()
     }
 

@@ -119,10 +119,13 @@ pub(crate) struct Past {
 }
 
 /// An event as it is stored. All share one buffer: key and value are in memory
-/// once, and do not keep the message that brought them.
+/// once, do not keep the message that brought them, and are allocated and freed at once.
 pub(crate) struct Stored {
-    /// What goes into `History`.
+    /// What goes into `History`, and its key there.
     pub(crate) event: Bytes,
+    pub(crate) place: Bytes,
+    /// What goes into `Versions` of the pair that it supersedes: key and record.
+    pub(crate) version: Option<(Bytes, Bytes)>,
     /// What goes into `Latest`, unless the event is a deletion.
     pub(crate) live: Option<Bytes>,
     pub(crate) kv: KeyValue,
@@ -131,7 +134,7 @@ pub(crate) struct Stored {
 impl Past {
     pub(crate) fn store(self) -> Stored {
         let mut kv = self.kv;
-        let mut out = Vec::with_capacity(64 + kv.key.len() + kv.value.len());
+        let mut out = Vec::with_capacity(80 + 2 * kv.key.len() + kv.value.len());
         let first = self.sub == 0;
         out.push(
             if self.deleted { DELETED } else { 0 }
@@ -151,11 +154,22 @@ impl Past {
         if !self.deleted {
             put_live(&mut out, &kv, self.sub);
         }
-        let event = Bytes::from(out);
-        let live = (!self.deleted).then(|| event.slice(head..));
-        kv.key = event.slice(key);
-        kv.value = event.slice(event.len() - kv.value.len()..);
-        Stored { event, live, kv }
+        let end = out.len();
+        put_place(&mut out, (kv.mod_revision, self.sub));
+        let behind = out.len();
+        let version = self.prev.map(|prev| {
+            put_version_key(&mut out, &kv.key, prev);
+            let record = out.len();
+            put_varint(&mut out, kv.mod_revision as u64);
+            record
+        });
+        let mut all = Bytes::from(out);
+        let version = version.map(|record| (all.slice(behind..record), all.slice(record..)));
+        let (place, live) = (all.slice(end..behind), (!self.deleted).then(|| all.slice(head..end)));
+        kv.key = all.slice(key);
+        kv.value = all.slice(end - kv.value.len()..end);
+        all.truncate(end);
+        Stored { event: all, place, version, live, kv }
     }
 
     pub(crate) fn decode(place: Place, record: Bytes) -> Result<Past, StoreError> {
@@ -185,11 +199,15 @@ impl Past {
 }
 
 /// The key of an event in `History`.
-pub(crate) fn place_key((revision, sub): Place) -> Bytes {
+pub(crate) fn place_key(place: Place) -> Bytes {
     let mut out = Vec::with_capacity(12);
+    put_place(&mut out, place);
+    out.into()
+}
+
+fn put_place(out: &mut Vec<u8>, (revision, sub): Place) {
     out.extend_from_slice(&(revision as u64).to_be_bytes());
     out.extend_from_slice(&sub.to_be_bytes());
-    out.into()
 }
 
 /// The reverse of [`place_key`].
@@ -204,9 +222,9 @@ pub(crate) fn place_of(key: &[u8]) -> Result<Place, StoreError> {
 
 /// A user key so that what follows it does not disturb the order.
 pub(crate) fn escape(key: &[u8], out: &mut Vec<u8>) {
-    for &b in key {
-        out.push(b);
-        if b == 0 {
+    for part in key.split_inclusive(|b| *b == 0) {
+        out.extend_from_slice(part);
+        if part.ends_with(&[0]) {
             out.push(0xff);
         }
     }
@@ -221,12 +239,15 @@ pub(crate) fn versions_from(key: &[u8]) -> Vec<u8> {
 }
 
 /// The key of a superseded version in `Versions`: newest first for each user key.
-pub(crate) fn version_key(key: &[u8], (revision, sub): Place) -> Bytes {
+pub(crate) fn version_key(key: &[u8], place: Place) -> Bytes {
     let mut out = Vec::with_capacity(key.len() + 14);
-    escape(key, &mut out);
-    out.extend_from_slice(&(!(revision as u64)).to_be_bytes());
-    out.extend_from_slice(&(!sub).to_be_bytes());
+    put_version_key(&mut out, key, place);
     out.into()
+}
+
+fn put_version_key(out: &mut Vec<u8>, key: &[u8], (revision, sub): Place) {
+    escape(key, out);
+    put_place(out, (!revision, !sub));
 }
 
 /// The reverse of [`version_key`].

@@ -25,7 +25,7 @@ pub(crate) struct Writing {
     written: u64,
     tombs: u64,
     /// Whether later writes of the command may look at the earlier ones. Else
-    /// the live pairs are first written with their events.
+    /// the live pairs and their versions are first written with their events.
     looked_at: bool,
 }
 
@@ -256,8 +256,10 @@ impl<S: Store> State<S> {
             return (None, None);
         };
         let place = old.place();
-        let record = records::version_record(self.meta.revision + 1);
-        self.writes.put(Space::Versions, records::version_key(&old.kv.key, place), record);
+        if writing.looked_at {
+            let record = records::version_record(self.meta.revision + 1);
+            self.writes.put(Space::Versions, records::version_key(&old.kv.key, place), record);
+        }
         writing.superseded += records::cost(&old.kv.key, &old.kv.value);
         (Some(place), Some(old.kv))
     }
@@ -346,7 +348,10 @@ impl<S: Store> State<S> {
                     self.writes.remove(Space::Latest, key);
                 }
             }
-            self.writes.put(Space::History, records::place_key(place), stored.event);
+            if let Some((key, record)) = stored.version.filter(|_| !writing.looked_at) {
+                self.writes.put(Space::Versions, key, record);
+            }
+            self.writes.put(Space::History, stored.place, stored.event);
             events.push(event);
         }
         if events.len() > 1 {
