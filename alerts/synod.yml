@@ -521,3 +521,22 @@ groups:
           description: >-
             Others keep the copies meanwhile, as long as there are enough of them. Enlarge the disk, or
             delete objects; their space is free an hour later.
+  - name: synod-zookeeper
+    interval: 1m
+    rules:
+      - alert: SynodZooKeeperRefuses
+        expr: increase(synod_zookeeper_no_session_total[3m]) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "ZooKeeper's clients get no session at {{ $labels.node }}"
+          description: >-
+            synod explain and the node's log say why. The clients try again by themselves.
+      - alert: SynodZooKeeperSessionsLost
+        expr: increase(synod_zookeeper_expired_total[15m]) >= 3
+        labels: {severity: warning}
+        annotations:
+          summary: "ZooKeeper's clients at {{ $labels.node }} lose their sessions"
+          description: >-
+            They were silent for longer than their time-out, and their ephemeral nodes are gone. synod doctor
+            names who lost one in the last minute.

@@ -433,6 +433,24 @@ tests:
           - {labels: '{alertname="SynodJobHopeless"}', value: 1}
           - {labels: '{alertname="SynodServiceShort"}', value: 1}
 
+  - name: ZooKeeper's clients get no sessions at one node, and lose theirs at another
+    interval: 15s
+    input_series:
+      - series: 'synod_zookeeper_no_session_total{job="synod-etcd",cluster="c",node="a"}'
+        values: '0+5x40'
+      - series: 'synod_zookeeper_no_session_total{job="synod-etcd",cluster="c",node="b"}'
+        values: '0x10 4x30'
+      - series: 'synod_zookeeper_expired_total{job="synod-etcd",cluster="c",node="a"}'
+        values: '0x10 1x30'
+      - series: 'synod_zookeeper_expired_total{job="synod-etcd",cluster="c",node="b"}'
+        values: '0x10 2x10 4x20'
+    promql_expr_test:
+      - expr: 'count by (alertname, node) (ALERTS{alertstate="firing"})'
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{alertname="SynodZooKeeperRefuses", node="a"}', value: 1}
+          - {labels: '{alertname="SynodZooKeeperSessionsLost", node="b"}', value: 1}
+
   - name: monitoring gets no more samples
     interval: 15s
     input_series:

@@ -11,9 +11,10 @@ import { objects } from "./objects.js";
 import { query } from "./query.js";
 import { services } from "./services.js";
 import { sessions } from "./sessions.js";
+import { zookeeper } from "./zookeeper.js";
 
 /** @type {Record<string, import("./base.js").Page>} */
-const PAGES = { now, incidents, keys, sessions, services, jobs, objects, alerts, query };
+const PAGES = { now, incidents, keys, sessions, zookeeper, services, jobs, objects, alerts, query };
 const ASK_EVERY_MS = 1000;
 /** The slider reaches back for so long; its left half for most of it. */
 const REACH_MS = 12 * 3600 * 1000;

@@ -17,7 +17,7 @@ pub use record::Recording;
 use record::services;
 use std::pin::Pin;
 use std::sync::Arc;
-use synod_diagnose::{Jobs, judge};
+use synod_diagnose::{Jobs, ZooKeeper, judge};
 use synod_host::Handle;
 use synod_http::{Body, Caller, Counts, Front, Need, Request, about_node};
 
@@ -48,6 +48,7 @@ const PAGES: &[(&str, &str, &[u8])] = &[
     ("/console/alerts.js", SCRIPT, include_bytes!("../pages/alerts.js")),
     ("/console/objects.js", SCRIPT, include_bytes!("../pages/objects.js")),
     ("/console/query.js", SCRIPT, include_bytes!("../pages/query.js")),
+    ("/console/zookeeper.js", SCRIPT, include_bytes!("../pages/zookeeper.js")),
 ];
 
 /// What a page of the console may load and reach: this node.
@@ -69,6 +70,8 @@ pub struct Own {
     pub clients: Arc<Counts>,
     /// What it tells of jobs.
     pub jobs: Arc<dyn Fn() -> Jobs + Send + Sync>,
+    /// What it tells of ZooKeeper's clients.
+    pub zookeeper: Arc<dyn Fn() -> ZooKeeper + Send + Sync>,
     /// See [`synod_diagnose::Signals::lost_copies`].
     pub lost_copies: Arc<dyn Fn() -> u64 + Send + Sync>,
     /// See [`synod_diagnose::Signals::open_addresses`].

@@ -284,6 +284,7 @@ impl Watched {
             deaf: deaf.into_iter().map(|(from, streams)| (from.to_string(), streams)).collect(),
             election_ms: self.own.election_ms,
             jobs: (self.own.jobs)(),
+            zookeeper: (self.own.zookeeper)(),
             lost_copies: (self.own.lost_copies)(),
             open_addresses: (self.own.open)(),
             deadlock: past.deadlock.clone(),

@@ -1,7 +1,7 @@
 //! From signals to causes.
 
 use crate::signals::{Node, Service, Signals};
-use crate::{cells, forgot, jobs, links, load, machine, runs_out, services};
+use crate::{cells, forgot, jobs, links, load, machine, runs_out, services, zookeeper};
 use serde::Serialize;
 
 /// A log's write is slow from here on, ms.
@@ -98,6 +98,7 @@ pub fn judge(nodes: Vec<Node>, services: &[Service]) -> Diagnosis {
     incidents.extend(forgot::incidents(&nodes));
     incidents.extend(nodes.iter().filter_map(full_disk));
     incidents.extend(runs_out::objects(&nodes));
+    incidents.extend(zookeeper::incidents(&nodes));
     incidents.extend(services::incidents(services));
     incidents.extend(jobs::incidents(&nodes));
     let answering = nodes.iter().filter(|node| node.signals.is_some()).count();
@@ -112,6 +113,7 @@ pub fn judge(nodes: Vec<Node>, services: &[Service]) -> Diagnosis {
     let mut warnings = warnings(&nodes);
     warnings.extend(runs_out::versions(&nodes));
     warnings.extend(forgot::warnings(&nodes));
+    warnings.extend(zookeeper::warnings(&nodes));
     warnings.extend(services::warnings(services));
     warnings.extend(jobs::warnings(&nodes));
     Diagnosis { summary, incidents, warnings, nodes }

@@ -19,10 +19,11 @@ mod machine;
 mod runs_out;
 mod services;
 mod signals;
+mod zookeeper;
 
 pub use heal::successor;
 pub use history::{History, Past};
 pub use judge::{ASKED_TO, Certainty, Diagnosis, Incident, Warning, judge};
 pub use signals::{
-    Asks, Cell, Change, End, Jobs, Node, Peer, Record, Release, Service, Signals, Waits,
+    Asks, Cell, Change, End, Jobs, Node, Peer, Record, Release, Service, Signals, Waits, ZooKeeper,
 };

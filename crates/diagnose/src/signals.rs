@@ -90,6 +90,28 @@ pub struct Signals {
     pub jobs: Jobs,
     /// Sessions that wait for each other in a circle, if it leads.
     pub deadlock: Vec<Waits>,
+    /// Its clients of ZooKeeper's protocol.
+    pub zookeeper: ZooKeeper,
+}
+
+/// ZooKeeper's clients at a node. Troubles are those of the last minute, and name clients by address.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ZooKeeper {
+    /// Whether it listens for them.
+    pub listens: bool,
+    /// Sessions that are connected.
+    pub sessions: usize,
+    /// Their watches.
+    pub watches: usize,
+    /// Why clients get no new session; empty: they do.
+    pub no_session: String,
+    /// Who came back when its session was over, and how often.
+    pub expired: Vec<(String, u64)>,
+    /// Who asked for what is not built, and for what.
+    pub not_built: Vec<(String, String)>,
+    /// Who showed no certificate of a user.
+    pub unknown: Vec<String>,
 }
 
 /// Why a session cannot go on.

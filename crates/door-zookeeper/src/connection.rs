@@ -7,6 +7,7 @@ use crate::auth;
 use crate::follow::Told;
 use crate::jute::Put;
 use crate::server::Inner;
+use crate::troubles::Trouble;
 use crate::watches::Client;
 use crate::words;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -158,13 +159,21 @@ async fn session(
     let found = if hello.session == 0 {
         let wanted = hello.timeout_ms.max(0) as u32;
         let opened = znode::open(cell, wanted.clamp(least, most), ids).await;
-        if let Err(why) = &opened {
-            server.metrics.cannot(why);
+        match &opened {
+            Ok(_) => server.troubles.session(),
+            Err(why) => {
+                server.metrics.no_session.inc();
+                server.troubles.no_session(why);
+            }
         }
         Some(opened.map_err(failed)?)
     } else {
         let password = hello.password[..].try_into().unwrap_or_default();
         let resumed = znode::resume(cell, hello.session, &password, ids).await.map_err(failed)?;
+        if resumed.is_none() {
+            server.metrics.expired.inc();
+            server.troubles.meet(Trouble::Expired);
+        }
         resumed.map(|session| (session, password))
     };
     let welcome = found.map(|(session, password)| (session.id, session.timeout_ms, password));
@@ -375,7 +384,7 @@ impl Connection<'_> {
                 });
             }
             Ask::Refused(what) => {
-                self.server.metrics.refuse(what);
+                self.server.refuse(what);
                 // A client goes on after any other answer, as if it were known now.
                 let error = if what == "sasl" { code::AUTH_FAILED } else { code::UNIMPLEMENTED };
                 self.bare(xid, error)?;
@@ -409,7 +418,7 @@ impl Connection<'_> {
             // It knew that from the start.
             None if scheme == b"ip" => {}
             None => {
-                self.server.metrics.refuse("addauth with another scheme than digest");
+                self.server.refuse("addauth with another scheme than digest");
                 self.bare(xid, code::AUTH_FAILED)?;
                 return Ok(Then::End);
             }
@@ -485,11 +494,6 @@ impl Connection<'_> {
     ) -> io::Result<Result<Vec<synod_mvcc::ZnodeAnswer>, i32>> {
         match znode::write(&self.server.cell, &self.session, requests).await {
             Ok(answers) => Ok(Ok(answers)),
-            // A node's version is too old for it.
-            Err(why @ Error::Precondition(_)) => {
-                self.server.metrics.cannot(&why);
-                Ok(Err(code::UNIMPLEMENTED))
-            }
             Err(why) => match why.kind() {
                 Kind::PermissionDenied | Kind::Unauthenticated => Ok(Err(code::NO_AUTH)),
                 Kind::ResourceExhausted => Ok(Err(code::SYSTEM)),

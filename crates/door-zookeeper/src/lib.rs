@@ -21,11 +21,13 @@ pub mod jute;
 mod metrics;
 mod reads;
 mod server;
+mod troubles;
 mod watches;
 mod words;
 
 pub use metrics::METRICS;
 pub use server::{Limits, Server};
+pub use troubles::{Trouble, Troubles};
 
 /// Whether these bytes are a request that a client may send.
 pub fn is_request(message: bytes::Bytes) -> bool {

@@ -1,14 +1,9 @@
 //! What is counted of ZooKeeper's clients.
 
 use crate::ask::Ask;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
 use synod_metrics::{Counter, Family, Page, counter, gauge};
-use synod_services::Error;
-
-/// Between two lines of the log about what cannot be done now.
-const TELL_AGAIN: Duration = Duration::from_secs(10);
 
 /// What the metrics page shows of them.
 pub const METRICS: &[Family] = &[
@@ -23,6 +18,11 @@ pub const METRICS: &[Family] = &[
         "synod_zookeeper_refused_total",
         "Requests that were refused since Synod has not built what they ask for.",
     ),
+    counter(
+        "synod_zookeeper_expired_total",
+        "Times that a client came back and was told that its session is over.",
+    ),
+    counter("synod_zookeeper_no_session_total", "Times that a client got no new session."),
 ];
 
 /// See [`METRICS`].
@@ -30,11 +30,9 @@ pub const METRICS: &[Family] = &[
 pub struct Metrics {
     pub events: Counter,
     pub refused: Counter,
+    pub expired: Counter,
+    pub no_session: Counter,
     requests: Mutex<BTreeMap<&'static str, u64>>,
-    /// What the log was told of already.
-    named: Mutex<BTreeSet<&'static str>>,
-    /// When it was told last that something cannot be done now.
-    told: Mutex<Option<Instant>>,
 }
 
 fn name(ask: &Ask) -> &'static str {
@@ -67,28 +65,6 @@ impl Metrics {
         *requests.entry(name(ask)).or_default() += 1;
     }
 
-    /// Counts what is refused, and says so the first time.
-    pub fn refuse(&self, what: &'static str) {
-        self.refused.inc();
-        let mut named = self.named.lock().unwrap_or_else(PoisonError::into_inner);
-        if named.insert(what) {
-            tracing::warn!(
-                method = what,
-                "a ZooKeeper client asks for what is not built: it is refused"
-            );
-        }
-    }
-
-    /// Says why clients get no session or no node: somebody may have to do something. They come again
-    /// and again.
-    pub fn cannot(&self, why: &Error) {
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        if told.is_none_or(|told| told.elapsed() > TELL_AGAIN) {
-            *told = Some(Instant::now());
-            tracing::warn!(error = %why, "ZooKeeper's clients are refused for now");
-        }
-    }
-
     /// Writes the families, for so many sessions and watches.
     pub fn show(&self, (sessions, watches): (usize, usize), page: &mut Page) {
         page.describe(METRICS);
@@ -99,5 +75,7 @@ impl Metrics {
         let requests = requests.into_iter().map(|(name, n)| (format!("operation=\"{name}\""), n));
         page.rows("synod_zookeeper_requests_total", requests);
         page.number("synod_zookeeper_refused_total", self.refused.get());
+        page.number("synod_zookeeper_expired_total", self.expired.get());
+        page.number("synod_zookeeper_no_session_total", self.no_session.get());
     }
 }

@@ -3,6 +3,7 @@
 use crate::connection;
 use crate::follow::Follow;
 use crate::metrics::Metrics;
+use crate::troubles::{Trouble, Troubles};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -50,8 +51,17 @@ pub struct Inner {
     pub cell: Keyspace,
     pub follow: Follow,
     pub metrics: Metrics,
+    pub troubles: Troubles,
     pub limits: Limits,
     pub counts: Arc<Counts>,
+}
+
+impl Inner {
+    /// The present client has asked for what is not built.
+    pub fn refuse(&self, what: &'static str) {
+        self.metrics.refused.inc();
+        self.troubles.meet(Trouble::NotBuilt(what));
+    }
 }
 
 /// ZooKeeper's clients of one node. Dropping it ends its listeners.
@@ -69,7 +79,8 @@ impl Server {
         limits: Limits,
     ) -> io::Result<Server> {
         let follow = Follow::new(cell.handle().feed().newest(), limits.watches);
-        let inner = Arc::new(Inner { cell, follow, metrics: Metrics::default(), limits, counts });
+        let (metrics, troubles) = Default::default();
+        let inner = Arc::new(Inner { cell, follow, metrics, troubles, limits, counts });
         let mut tasks = JoinSet::new();
         for listen in listening {
             let listener = TcpListener::bind(listen.address).await.map_err(|e| {
@@ -86,9 +97,19 @@ impl Server {
         Ok(Server { inner, _tasks: tasks })
     }
 
+    /// Sessions that are connected here, and their watches.
+    pub fn counts(&self) -> (usize, usize) {
+        self.inner.follow.counts()
+    }
+
+    /// What went wrong for them.
+    pub fn troubles(&self) -> &Troubles {
+        &self.inner.troubles
+    }
+
     /// Writes its families of metrics.
     pub fn show(&self, page: &mut Page) {
-        self.inner.metrics.show(self.inner.follow.counts(), page);
+        self.inner.metrics.show(self.counts(), page);
     }
 }
 
@@ -140,7 +161,7 @@ async fn serve(
     };
     let users = server.cell.users();
     let Some(asker) = asker(&users, shown.name.clone(), address) else {
-        server.metrics.refuse("a connection without the certificate of a user");
+        server.troubles.note(address.ip(), Trouble::Unknown);
         return Ok(());
     };
     let revoked = async {

@@ -237,6 +237,7 @@ async fn open(
     }
     let of_zookeeper = settings.listen_zookeeper()?;
     let zookeeper = zookeeper::open(&of_zookeeper, &door).await?;
+    zookeeper::route(&mut front, door.keyspace());
     let everywhere = [listening, &of_zookeeper].concat();
     let load = JobLoad::watch(handle.clone());
     job_load::route(&mut front, handle.clone());
@@ -250,6 +251,10 @@ async fn open(
         jobs: {
             let load = load.clone();
             Arc::new(move || load.signals())
+        },
+        zookeeper: {
+            let server = zookeeper.clone();
+            Arc::new(move || server.as_deref().map(zookeeper::signals).unwrap_or_default())
         },
         lost_copies: {
             let objects = objects.clone();

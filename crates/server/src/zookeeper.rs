@@ -1,15 +1,106 @@
-//! ZooKeeper's clients of a node.
+//! ZooKeeper's clients of a node, and the page that shows their tree.
 
 use crate::Outcome;
-use synod_door_zookeeper::{Limits, Server};
-use synod_http::Listen;
+use http::{Response, StatusCode};
+use serde_json::{Value, json};
+use std::sync::Arc;
+use synod_diagnose::ZooKeeper;
+use synod_door_zookeeper::{Limits, Server, Trouble};
+use synod_http::{Body, Caller, Front, Listen, Need, Request, only_reads, respond};
+use synod_mvcc::{AclEntry, perms};
+use synod_services::access::{Asker, admits, asked_by, who};
+use synod_services::znode::Tree;
+use synod_services::{Keyspace, Kind};
 
-/// Opens the door for them, if the node is to have one.
-pub async fn open(listening: &[Listen], door: &synod_door_etcd::Etcd) -> Outcome<Option<Server>> {
+/// Of a node, the page shows so many children, and so many bytes of its data.
+const CHILDREN_MAX: usize = 500;
+const DATA_MAX: usize = 16 << 10;
+
+/// Listens for them, if the node is to.
+pub async fn open(
+    listening: &[Listen],
+    etcd: &synod_door_etcd::Etcd,
+) -> Outcome<Option<Arc<Server>>> {
     if listening.is_empty() {
         return Ok(None);
     }
-    let (cell, counts) = (door.keyspace().clone(), door.connections().clone());
+    let (cell, counts) = (etcd.keyspace().clone(), etcd.connections().clone());
     let opened = Server::open(cell, listening, counts, Limits::default()).await;
-    opened.map(Some).map_err(|e| e.to_string())
+    opened.map(|server| Some(Arc::new(server))).map_err(|e| e.to_string())
+}
+
+/// What the diagnosis is told of them.
+pub fn signals(server: &Server) -> ZooKeeper {
+    let ((sessions, watches), troubles) = (server.counts(), server.troubles());
+    let no_session = troubles.why_no_session().unwrap_or_default();
+    let mut told =
+        ZooKeeper { listens: true, sessions, watches, no_session, ..ZooKeeper::default() };
+    for (client, trouble, count) in troubles.lately() {
+        match trouble {
+            Trouble::NotBuilt(what) => told.not_built.push((client.to_string(), what.into())),
+            Trouble::Unknown => told.unknown.push(client.to_string()),
+            Trouble::Expired => told.expired.push((client.to_string(), count)),
+        }
+    }
+    told
+}
+
+/// Adds the page. Every node has the tree, also one that does not listen for its clients.
+pub fn route(front: &mut Front, cell: &Keyspace) {
+    let needs =
+        |request: &Request| if only_reads(request.method()) { Need::User } else { Need::Root };
+    let cell = cell.clone();
+    front.route("/synod/zookeeper", needs, move |request: Request, caller: Caller| {
+        let query = form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes());
+        let path = query.filter(|(name, _)| name == "path").last();
+        let path = path.map_or_else(|| "/".to_owned(), |(_, path)| path.into_owned());
+        asked_by(Asker::new(caller.who, Some(caller.address.ip())), page(cell.clone(), path))
+    });
+}
+
+async fn page(cell: Keyspace, path: String) -> Response<Body> {
+    let refuse = |status, why: String| respond(status, "text/plain; charset=utf-8", why + "\n");
+    if !path.starts_with('/') || path.contains('\0') {
+        return refuse(StatusCode::BAD_REQUEST, format!("{path:?} is no path: one begins with /"));
+    }
+    match node(&cell, &path).await {
+        Ok(Some(found)) => respond(StatusCode::OK, "application/json", found.to_string()),
+        Ok(None) => refuse(StatusCode::NOT_FOUND, format!("there is no node {path:?}")),
+        Err(e) if e.kind() == Kind::PermissionDenied => {
+            refuse(StatusCode::FORBIDDEN, e.to_string())
+        }
+        Err(e) => refuse(StatusCode::SERVICE_UNAVAILABLE, e.to_string()),
+    }
+}
+
+/// A node as this member has it. What its ACL hides from others is shown to `root` alone.
+async fn node(cell: &Keyspace, path: &str) -> synod_services::Result<Option<Value>> {
+    let tree = Tree::now(cell);
+    let Some(node) = tree.node(path.as_bytes()).await? else { return Ok(None) };
+    let (stat, users) = (node.stat, cell.users());
+    let mut found = json!({
+        "path": path, "version": stat.version, "czxid": stat.czxid, "mzxid": stat.mzxid,
+        "created_ms": stat.ctime, "changed_ms": stat.mtime, "bytes": stat.data_length,
+        "children": stat.children, "owner": (stat.owner != 0).then(|| format!("{:x}", stat.owner)),
+    });
+    let is_root = users.enabled && admits(&users, &who(), Need::Root).is_ok();
+    if is_root || node.acl.allows(&[], perms::READ) {
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let (data, mut names) =
+            (node.data().unwrap_or_default(), tree.children(path.as_bytes()).await?);
+        names.truncate(CHILDREN_MAX);
+        found["data"] = text(&data[..data.len().min(DATA_MAX)]).into();
+        found["names"] = names.iter().map(|name| text(name)).collect();
+        found["acl"] = node.acl.entries().iter().map(entry).collect();
+    }
+    Ok(Some(found))
+}
+
+/// As ZooKeeper's own command writes it, without the hash of a password.
+fn entry(AclEntry { perms: allowed, to }: &AclEntry) -> String {
+    let all = [perms::CREATE, perms::DELETE, perms::READ, perms::WRITE, perms::ADMIN];
+    let letters = all.into_iter().zip("cdrwa".chars()).filter(|(perm, _)| allowed & perm != 0);
+    let (scheme, id) = (String::from_utf8_lossy(&to.scheme), String::from_utf8_lossy(&to.id));
+    let id = if scheme == "digest" { id.split(':').next().unwrap_or_default() } else { &id };
+    format!("{scheme}:{id}:{}", letters.map(|(_, letter)| letter).collect::<String>())
 }

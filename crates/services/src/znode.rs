@@ -17,8 +17,8 @@ use synod_coord::txn::{change_if, one, put, written_at};
 use synod_host::{Handle, HostView};
 use synod_mvcc::{
     Acl, AuthId, Command, Compare, KeptAcl, KeyRange, KeyValue, NewZnode, Op, Outcome, Published,
-    RangeRequest, Right, StoreError, Znode, ZnodeAnswer, ZnodeLife, ZnodeOp, ZnodeStat,
-    ZnodeWrites, below_znode, encode_ids, every_znode, join_path, znode_acl_key, znode_children,
+    RangeRequest, Right, StoreError, Znode, ZnodeAnswer, ZnodeOp, ZnodeStat, ZnodeWrites,
+    below_znode, encode_ids, every_znode, join_path, znode_acl_key, znode_children,
     znode_counts_key, znode_ids_key, znode_key, znode_of_key, znode_session_key, znode_stat,
 };
 
@@ -98,17 +98,12 @@ async fn found_tree(cell: &Keyspace) -> Result<()> {
     if is_there(cell)? {
         return Ok(());
     }
-    all_know(cell).await?;
+    // A member that does not know a command would stop at it.
+    if let Some(behind) = cell.handle().behind_on_znodes().await.first() {
+        return Err(Error::Precondition(format!("ZooKeeper's tree has to wait: {behind}")));
+    }
     let nothing = ZnodeWrites { at_ms: unix_ms(), ..ZnodeWrites::default() };
     cell.agree(&Command::Znodes(nothing)).await.map(drop)
-}
-
-/// A member that does not know a command would stop at it.
-async fn all_know(cell: &Keyspace) -> Result<()> {
-    match cell.handle().behind_on_znodes().await.first() {
-        Some(behind) => Err(Error::Precondition(format!("ZooKeeper's tree has to wait: {behind}"))),
-        None => Ok(()),
-    }
 }
 
 /// Whether a session's record was written last then.
@@ -198,15 +193,6 @@ pub async fn write(
         ZnodeOp::Check { path, .. } => to_use(path, Right::Read),
     });
     let needs = needs.collect();
-    // An older version may have made the tree.
-    let is_newer = |op: &ZnodeOp| match op {
-        ZnodeOp::Create(new) => new.life == ZnodeLife::Container || new.acl != Acl::default(),
-        ZnodeOp::SetAcl { .. } | ZnodeOp::Clear { .. } => true,
-        ZnodeOp::Delete { .. } | ZnodeOp::Set { .. } | ZnodeOp::Check { .. } => false,
-    };
-    if requests.iter().flatten().any(is_newer) {
-        all_know(cell).await?;
-    }
     let (session, attached) = (session.id, session.attached);
     let writes = ZnodeWrites { session, attached, at_ms: unix_ms(), requests };
     let agreed = async {

@@ -1,5 +1,6 @@
 //! ZooKeeper's protocol, message by message, over the socket of a real node.
 
+use crate::common::http::http;
 use crate::common::{Cluster, free_ports};
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -184,4 +185,71 @@ fn a_session_goes_on_with_its_password_alone() {
     other.send(exists(4));
     assert_eq!(other.reply().0.2, -101, "it went with its session");
     assert_eq!(Client::connect(&at, now.session, &now.password).session, 0, "it is over");
+}
+
+#[test]
+fn the_tree_and_its_clients_troubles_are_shown() {
+    let (node, at) = node();
+    let get = |path: &str| {
+        let (status, text) = http(&node.endpoint(0), "GET", path, "");
+        (status, serde_json::from_str(&text).unwrap_or(serde_json::Value::Null))
+    };
+    assert_eq!(get("/synod/zookeeper").0, 404, "there is no tree yet");
+    let mut client = Client::connect(&at, 0, &[0; 16]);
+    let of_ann = Message::request(2, 1).text("/secret").text("data").int(1).int(31);
+    client.send(create(1, "/a b", 1));
+    client.send(of_ann.text("digest").text("ann:x").int(0));
+    client.send(create(3, "/with-a-time-to-live", 5));
+    assert_eq!([(); 3].map(|()| client.reply().0.2), [0, 0, -6]);
+    assert_eq!(
+        get("/synod/zookeeper").1["names"],
+        serde_json::json!(["a b", "secret", "zookeeper"])
+    );
+    let (_, shown) = get("/synod/zookeeper?path=%2Fa+b");
+    assert!(shown["data"] == "data" && shown["acl"][0] == "world:anyone:cdrwa", "{shown}");
+    assert_eq!(shown["owner"], format!("{:x}", client.session));
+    let (_, hidden) = get("/synod/zookeeper?path=/secret");
+    assert!(
+        hidden["bytes"] == 4 && hidden["data"].is_null() && hidden["acl"].is_null(),
+        "{hidden}"
+    );
+
+    for _ in 0..3 {
+        assert_eq!(Client::connect(&at, 7, &[0; 16]).session, 0);
+    }
+    let (_, found) = get("/synod/diagnosis");
+    let incidents = found["incidents"].as_array().expect("a list");
+    let lost =
+        |i: &serde_json::Value| i["cause"] == "zookeeper sessions lost" && i["node"] == "127.0.0.1";
+    assert!(incidents.iter().any(lost), "{found}");
+    assert!(found["warnings"].to_string().contains("asks for what is not built"), "{found}");
+}
+
+/// Curator makes containers for each of its locks.
+#[test]
+fn containers_are_made_while_a_member_is_away_and_a_first_client_is_told_of() {
+    let mut cluster = Cluster::prepare(3, &[]);
+    let at: Vec<String> = free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    for (node, at) in cluster.nodes.iter_mut().zip(&at) {
+        node.vars.push(("SYNOD_LISTEN_ZOOKEEPER_URLS", format!("http://{at}").into()));
+    }
+    cluster.start_all();
+    let away = (cluster.leader() + 1) % 3;
+    let (first, other) = ((away + 1) % 3, (away + 2) % 3);
+    cluster.kill(away);
+    let mut early = TcpStream::connect(&at[first]).expect("it listens");
+    let hello = Message::default().int(45).int(0).long(0).int(6_000).long(0).int(16);
+    early.write_all(&hello.bytes(&[0; 17]).0).expect("sent");
+    assert_eq!(early.read(&mut [0]).ok(), Some(0), "the tree waits for all members");
+    let (_, found) = http(&cluster.endpoint(first), "GET", "/synod/diagnosis", "");
+    assert!(found.contains("zookeeper refuses") && found.contains("tree has to wait"), "{found}");
+
+    cluster.spawn(away);
+    cluster.wait_node(away);
+    drop(Client::connect(&at[first], 0, &[0; 16]));
+    cluster.kill(away);
+    let mut client = Client::connect(&at[other], 0, &[0; 16]);
+    let container = Message::request(1, 19).text("/locks").text("").int(1).int(31);
+    client.send(container.text("world").text("anyone").int(4));
+    assert_eq!(client.reply().0.2, 0);
 }

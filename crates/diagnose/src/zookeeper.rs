@@ -1,0 +1,98 @@
+//! What goes wrong for ZooKeeper's clients.
+
+use crate::judge::{Certainty, Incident, Warning, told};
+use crate::signals::Node;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Who loses so many sessions within a minute of one another goes on losing them.
+const EXPIRED: u64 = 3;
+
+/// Sessions that were over when their clients came back, at whichever node, by client.
+fn expired(nodes: &[Node]) -> BTreeMap<&str, u64> {
+    let mut all = BTreeMap::new();
+    for (client, count) in told(nodes).flat_map(|(_, signals)| &signals.zookeeper.expired) {
+        *all.entry(&client[..]).or_default() += count;
+    }
+    all
+}
+
+fn about_sessions(client: &str) -> String {
+    format!(
+        "look whether the program at {client} pauses, to collect garbage say, or loses its network; or give it a \
+         longer session time-out, up to 40 s"
+    )
+}
+
+pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
+    let refusing = told(nodes).filter(|(_, signals)| !signals.zookeeper.no_session.is_empty());
+    let refused = refusing.map(|(node, signals)| Incident {
+        cause: "zookeeper refuses",
+        node: node.name.clone(),
+        what: format!("ZooKeeper's clients get no session at {}", node.name),
+        certainty: Certainty::Certain,
+        harm: "programs that start now, or have lost their sessions, cannot work".into(),
+        evidence: vec![signals.zookeeper.no_session.clone()],
+        remedy: "remove that cause: the clients try again by themselves".into(),
+        since_ms: None,
+    });
+    let losing = expired(nodes).into_iter().filter(|(_, count)| *count >= EXPIRED);
+    let lost = losing.map(|(client, count)| Incident {
+        cause: "zookeeper sessions lost",
+        node: client.into(),
+        what: format!("{client} loses its ZooKeeper sessions again and again"),
+        certainty: Certainty::Certain,
+        harm: "its ephemeral nodes go each time, and its locks and offices with them".into(),
+        evidence: vec![format!("{count} times it came back when its session was over")],
+        remedy: about_sessions(client),
+        since_ms: None,
+    });
+    refused.chain(lost).collect()
+}
+
+pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
+    let all = || told(nodes).map(|(_, signals)| &signals.zookeeper);
+    let once = expired(nodes).into_iter().filter(|(_, count)| *count < EXPIRED);
+    let once = once.map(|(client, _)| Warning {
+        what: format!("{client} has lost a ZooKeeper session"),
+        remedy: about_sessions(client),
+    });
+    let not_built: BTreeSet<_> = all().flat_map(|of| &of.not_built).collect();
+    let not_built = not_built.into_iter().map(|(client, what)| Warning {
+        what: format!("The ZooKeeper client at {client} asks for what is not built: {what}"),
+        remedy: "turn that off in its settings; the manual's page \"ZooKeeper\" lists what works"
+            .into(),
+    });
+    let unknown: BTreeSet<_> = all().flat_map(|of| &of.unknown).collect();
+    let unknown = unknown.into_iter().map(|client| Warning {
+        what: format!(
+            "The ZooKeeper client at {client} is refused: it shows no certificate of a user"
+        ),
+        remedy: "give it one, which `synod certificate` makes, and have it speak TLS".into(),
+    });
+    once.chain(not_built).chain(unknown).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::signals::{Signals, ZooKeeper};
+
+    fn node(name: &str, zookeeper: ZooKeeper) -> Node {
+        let signals = Some(Signals { zookeeper, ..Signals::default() });
+        Node { id: name.into(), name: name.into(), signals, ..Node::default() }
+    }
+
+    #[test]
+    fn a_client_is_one_at_whichever_node_it_comes_back() {
+        let at = |name| {
+            let expired = vec![("10.0.0.7".into(), 2)];
+            let not_built = vec![("10.0.0.8".into(), "sasl".into())];
+            node(name, ZooKeeper { expired, not_built, ..ZooKeeper::default() })
+        };
+        let (one, both) = ([at("n1")], [at("n1"), at("n2")]);
+        assert_eq!((incidents(&one).len(), warnings(&one).len()), (0, 2));
+        let found: Vec<_> = incidents(&both).into_iter().map(|i| (i.cause, i.node)).collect();
+        assert_eq!(found, [("zookeeper sessions lost", "10.0.0.7".into())]);
+        assert_eq!(warnings(&both).len(), 1);
+    }
+}
