@@ -38,13 +38,32 @@ const RISE: u32 = 2;
 const FALL: u32 = 3;
 
 /// What a round of checks that passes stands for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Passed {
     /// All of them passed.
     All,
+    /// The same, and one of them warns with these words.
+    Warns(String),
     /// Nobody answers at a port, as the command does not run. The others passed.
     Others,
 }
+
+/// By whose rules a check passes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Rules {
+    /// Any status from 200 to 399 does.
+    #[default]
+    Own,
+    /// A status from 200 to 299 does, behind redirects if they are followed. 429 is a warning, and so is a
+    /// good report with words.
+    Consul {
+        /// Whether they are.
+        follows: bool,
+    },
+}
+
+/// Redirects that one check follows.
+const REDIRECTS_MAX: usize = 10;
 
 /// How checks are done, and what they must come to.
 #[derive(Args, Clone)]
@@ -63,18 +82,25 @@ pub struct CheckFlags {
     /// Checks in a row that must fail before it is not
     #[arg(long, default_value_t = FALL, value_name = "COUNT")]
     fall: u32,
+    #[arg(skip)]
+    rules: Rules,
 }
 
 impl CheckFlags {
     /// These checks, with all else as usual.
     pub fn usual(check: Vec<Check>) -> CheckFlags {
-        CheckFlags { check, every: EVERY_MS, rise: RISE, fall: FALL }
+        CheckFlags { check, every: EVERY_MS, rise: RISE, fall: FALL, rules: Rules::Own }
     }
 
     /// These checks so often; each result counts at once.
     pub fn new(check: Vec<Check>, every: Duration) -> CheckFlags {
         let every = u64::try_from(every.as_millis()).unwrap_or(u64::MAX);
-        CheckFlags { check, every, rise: 1, fall: 1 }
+        CheckFlags { check, every, rise: 1, fall: 1, rules: Rules::Own }
+    }
+
+    /// The same by these rules.
+    pub fn by(self, rules: Rules) -> CheckFlags {
+        CheckFlags { rules, ..self }
     }
 
     /// Nothing is known yet.
@@ -106,11 +132,13 @@ impl CheckFlags {
         let mut pace = Pace { every, usual: Duration::ZERO, health: self.health() };
         // Who answers before the command has run is somebody else, and must go on.
         let (mut ran, mut another) = (false, command.is_none());
+        let rules = self.rules;
         tokio::spawn(async move {
             let runs = || command.as_ref().is_some_and(|runs| *runs.borrow());
             loop {
                 let begun = Instant::now();
-                let result = round(&checks, another || runs(), pace.time(), reports.as_ref()).await;
+                let result =
+                    round(&checks, another || runs(), pace.time(), rules, reports.as_ref()).await;
                 ran |= runs();
                 another |= !ran && result == Ok(Passed::All);
                 for _ in 0..pace.counts(result.is_ok(), begun.elapsed()) {
@@ -172,13 +200,15 @@ async fn round(
     checks: &[Check],
     runs: bool,
     within: Duration,
+    rules: Rules,
     reports: Option<&Reports>,
 ) -> Outcome<Passed> {
     let mut passed = Passed::All;
     for check in checks {
-        match check.run(within, reports).await {
+        match check.run(within, rules, reports).await {
             Err(_) if !runs && check.asks_a_port() => passed = Passed::Others,
-            done => done?,
+            Ok(Passed::All) => {}
+            other => passed = other?,
         }
     }
     Ok(passed)
@@ -220,31 +250,77 @@ impl Check {
     }
 
     /// One check; the error says what is wrong.
-    async fn run(&self, within: Duration, reports: Option<&Reports>) -> Outcome {
-        match tokio::time::timeout(within, self.once(reports)).await {
+    async fn run(
+        &self,
+        within: Duration,
+        rules: Rules,
+        reports: Option<&Reports>,
+    ) -> Outcome<Passed> {
+        match tokio::time::timeout(within, self.once(rules, reports)).await {
             Ok(done) => done,
             Err(_) => Err(format!("no result within {} ms", within.as_millis())),
         }
     }
 
-    async fn once(&self, reports: Option<&Reports>) -> Outcome {
+    async fn once(&self, rules: Rules, reports: Option<&Reports>) -> Outcome<Passed> {
         match self {
             Check::Ttl(ttl) => match reports {
-                Some(reports) => reports.judge(*ttl),
+                Some(reports) => reports.judge(*ttl).map(|words| match rules {
+                    Rules::Consul { .. } if !words.is_empty() => Passed::Warns(words),
+                    _ => Passed::All,
+                }),
                 None => Err("nobody can report here".into()),
             },
             Check::Tcp(at) => {
-                TcpStream::connect(at).await.map(drop).map_err(|e| format!("{at}: {e}"))
+                TcpStream::connect(at).await.map(|_| Passed::All).map_err(|e| format!("{at}: {e}"))
             }
-            Check::Http { authority, path } => get(authority, path).await,
-            Check::Command(command) => {
-                shell::run(command, &[], Stdio::null(), LeftBehind::Ends).await
+            Check::Http { authority, path } => {
+                by_http(authority.clone(), path.clone(), rules).await
             }
+            Check::Command(command) => shell::run(command, &[], Stdio::null(), LeftBehind::Ends)
+                .await
+                .map(|()| Passed::All),
         }
     }
 }
 
-async fn get(authority: &str, path: &str) -> Outcome {
+async fn by_http(mut authority: String, mut path: String, rules: Rules) -> Outcome<Passed> {
+    for _ in 0..REDIRECTS_MAX {
+        let answer = get(&authority, &path).await?;
+        let words = format!("http://{authority}{path}: {}", answer.status);
+        let place = answer.headers.get("location").and_then(|place| place.to_str().ok());
+        match (rules, answer.status.as_u16(), place) {
+            (_, 200..300, _) | (Rules::Own, 300..400, _) => return Ok(Passed::All),
+            (Rules::Consul { .. }, 429, _) => return Ok(Passed::Warns(words)),
+            (Rules::Consul { follows: true }, 301..=303 | 307 | 308, Some(place)) => {
+                let next = redirected(&authority, &path, place);
+                (authority, path) =
+                    next.ok_or(format!("{words}, to a place that is not http://"))?;
+            }
+            _ => return Err(words),
+        }
+    }
+    Err(format!("http://{authority}{path}: it is the last of {REDIRECTS_MAX} redirects"))
+}
+
+/// Where a redirect leads.
+fn redirected(authority: &str, path: &str, place: &str) -> Option<(String, String)> {
+    let place = place.split('#').next()?;
+    let path = path.split('?').next()?;
+    let url = match place.split(['/', '?']).next()? {
+        scheme if scheme.ends_with(':') => place.to_owned(),
+        _ if place.starts_with("//") => format!("http:{place}"),
+        _ if place.starts_with('/') => format!("http://{authority}{place}"),
+        "" => format!("http://{authority}{path}{place}"),
+        _ => format!("http://{authority}{}/{place}", path.rsplit_once('/')?.0),
+    };
+    match url.parse() {
+        Ok(Check::Http { authority, path }) => Some((authority, path)),
+        _ => None,
+    }
+}
+
+async fn get(authority: &str, path: &str) -> Outcome<http::response::Parts> {
     let words = |e: &dyn std::fmt::Display| format!("http://{authority}{path}: {e}");
     let stream = TcpStream::connect(authority).await.map_err(|e| words(&e))?;
     let io = TokioIo::new(stream);
@@ -257,8 +333,7 @@ async fn get(authority: &str, path: &str) -> Outcome {
         .map_err(|e| words(&e))?;
     let answer = send.send_request(request).await.map_err(|e| words(&e));
     connection.abort();
-    let status = answer?.status();
-    if (200..400).contains(&status.as_u16()) { Ok(()) } else { Err(words(&status)) }
+    Ok(answer?.into_parts().0)
 }
 
 #[cfg(test)]
@@ -308,6 +383,52 @@ mod tests {
         assert_eq!(in_doubt(500, 400), 500);
         assert_eq!(in_doubt(100, 10), 100);
         assert_eq!(in_doubt(4_000, 10), 2_000);
+    }
+
+    /// A server whose paths say what it answers: `/302/503` leads to `/503`.
+    async fn server() -> String {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("its address").to_string();
+        tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let mut request = [0; 1_000];
+                let length = stream.read(&mut request).await.expect("a request");
+                let request = String::from_utf8_lossy(&request[..length]);
+                let (status, place) = request.split(' ').nth(1).expect("a path")[1..].split_at(3);
+                let answer = format!("HTTP/1.1 {status} X\r\nlocation: {place}\r\n\r\n");
+                stream.write_all(answer.as_bytes()).await.expect("sent");
+            }
+        });
+        address
+    }
+
+    #[tokio::test]
+    async fn consuls_checks_follow_redirects_and_can_warn() {
+        let at = server().await;
+        let (follows, stays) = (Rules::Consul { follows: true }, Rules::Consul { follows: false });
+        for (path, rules, wanted) in [
+            ("/302/503", Rules::Own, "passes"),
+            ("/429", Rules::Own, "fails"),
+            ("/302/503", follows, "fails"),
+            ("/307/301/200", follows, "passes"),
+            ("/302/200", stays, "fails"),
+            ("/429", follows, "warns"),
+            ("/304/200", follows, "fails"),
+            ("/302?again", follows, "fails"),
+        ] {
+            let found = match by_http(at.clone(), path.into(), rules).await {
+                Ok(Passed::Warns(_)) => "warns",
+                Ok(_) => "passes",
+                Err(_) => "fails",
+            };
+            assert_eq!(found, wanted, "{path} by {rules:?}");
+        }
+        let to = |place| redirected("a:1", "/b/c?d", place).map(|(at, path)| at + &path);
+        let all = ["e#f", "//g/h", "http://i:2", "https://j/", "exec:true/"].map(to);
+        let wanted =
+            [Some("a:1/b/e"), Some("g:80/h"), Some("i:2/"), None, Some("a:1/b/exec:true/")];
+        assert_eq!(all, wanted.map(|url| url.map(String::from)));
     }
 
     #[test]

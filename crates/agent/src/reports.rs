@@ -115,8 +115,8 @@ impl Reports {
         rx
     }
 
-    /// Whether the instance is well, by its last report and by when that came.
-    pub fn judge(&self, ttl: Duration) -> Outcome {
+    /// Whether the instance is well, by its last report and by when that came; if so, that report's words.
+    pub fn judge(&self, ttl: Duration) -> Outcome<String> {
         let mut heard = self.heard();
         let Some((_, report)) = &heard.last else {
             return Err("it has not reported yet".into());
@@ -127,7 +127,8 @@ impl Reports {
                 false => format!("it reports: {}", report.why),
             });
         }
-        heard.silence(ttl).map_or(Ok(()), Err)
+        let words = report.why.clone();
+        heard.silence(ttl).map_or(Ok(words), Err)
     }
 }
 

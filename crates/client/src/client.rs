@@ -125,12 +125,20 @@ impl Client {
         instance: &str,
         health: Result<(), &str>,
     ) -> Result<(), Error> {
-        let report = v1::ServiceReportRequest {
-            service: service.into(),
-            instance: instance.into(),
-            healthy: health.is_ok(),
-            why: health.err().unwrap_or_default().into(),
-        };
+        self.report_with(service, instance, health.is_ok(), health.err().unwrap_or_default()).await
+    }
+
+    /// The same with words also if it is healthy. They are a warning to those who registered it by Consul's
+    /// API.
+    pub async fn report_with(
+        &self,
+        service: &str,
+        instance: &str,
+        healthy: bool,
+        why: &str,
+    ) -> Result<(), Error> {
+        let (service, instance, why) = (service.into(), instance.into(), why.into());
+        let report = v1::ServiceReportRequest { service, instance, healthy, why };
         let report = |channel| {
             let report = report.clone();
             async move { ServiceClient::new(channel).report(report).await }

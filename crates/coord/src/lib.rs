@@ -81,7 +81,7 @@ pub use rights::{
 };
 pub use sequencer::{BadSequencer, Mode, Sequencer};
 pub use service::{
-    Duty, Health, InstanceRecord, OFFICES, Report, Role, SERVICES, SILENCES, ServiceMode,
+    Duty, Health, InstanceRecord, OFFICES, Report, Role, SERVICES, SILENCES, ServiceMode, WARNING,
     handover_key, instance_key, office, report_key, silence_key,
 };
 pub use steps::{

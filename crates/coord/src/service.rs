@@ -107,7 +107,7 @@ pub struct InstanceRecord {
     pub mode: ServiceMode,
     /// Whether its checks pass; `None`: not known yet.
     pub healthy: Option<bool>,
-    /// What the last check said that failed.
+    /// What the last check said that failed; of a healthy one, [`WARNING`] and what a check warns of.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub why: String,
     /// Whether it is active.
@@ -131,7 +131,15 @@ pub struct InstanceRecord {
     pub needs: Vec<String>,
 }
 
+/// What stands before a warning where an instance says why it is not well.
+pub const WARNING: &str = "warning: ";
+
 impl InstanceRecord {
+    /// What a check warns of that passes.
+    pub fn warning(&self) -> Option<&str> {
+        self.why.strip_prefix(WARNING).filter(|_| self.healthy == Some(true))
+    }
+
     /// What stands in the key.
     pub fn encode(&self) -> Bytes {
         // Plain fields: it cannot fail.

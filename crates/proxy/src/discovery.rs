@@ -174,7 +174,8 @@ async fn wait(directory: &Directory, asked: &Asked) {
 fn chosen(directory: &Directory, service: &str, asked: &Asked) -> Vec<Listed> {
     let mut all = directory.listed(service).unwrap_or_default();
     let is_tagged = |l: &Listed| asked.tags.iter().all(|tag| l.has_tag(tag));
-    all.retain(|l| (l.offered || !asked.passing) && is_tagged(l) && !asked.node_meta);
+    let passes = |l: &Listed| l.offered && l.instance.record.warning().is_none();
+    all.retain(|l| (passes(l) || !asked.passing) && is_tagged(l) && !asked.node_meta);
     all
 }
 
@@ -211,7 +212,9 @@ fn in_catalog(l: &Listed, place: &str, index: u64) -> Value {
 fn in_health(l: &Listed, place: &str, index: u64) -> Value {
     let record = &l.instance.record;
     let (status, says) = match (l.offered, &l.instance.silent, record.healthy) {
-        (true, ..) => ("passing", String::new()),
+        (true, ..) => {
+            record.warning().map_or(("passing", String::new()), |why| ("warning", why.into()))
+        }
         (_, Some(why), _) => ("critical", why.clone()),
         (_, None, Some(false)) => ("critical", record.why.clone()),
         (_, None, None) => ("critical", "it is not checked yet".into()),

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
+use synod_coord::Report;
 
 /// Bytes of a registration.
 const BODY_MAX: usize = 64 << 10;
@@ -51,6 +52,12 @@ pub struct Registration {
     pub checks: Vec<String>,
     /// The ids of these checks, by which it reports.
     pub check_ids: Vec<String>,
+    /// Checks by HTTP fail at a redirect.
+    #[serde(default)]
+    pub no_redirects: bool,
+    /// The `Status` that it has until its first report is due; empty: it is critical.
+    #[serde(default)]
+    pub begins: String,
     /// Between two checks.
     pub every: Duration,
     /// It is deregistered when it has failed for so long.
@@ -66,8 +73,8 @@ pub trait Registrar: Send + Sync {
     fn register(&self, one: Registration) -> Result<(), String>;
     /// It is gone; whether it was there.
     fn deregister(&self, id: &str) -> Result<bool, String>;
-    /// It says itself how it is.
-    fn report(&self, one: &Registration, health: Result<(), String>) -> Reported;
+    /// It says itself how it is. Words of a healthy one are a warning.
+    fn report(&self, one: &Registration, report: Report) -> Reported;
     /// Those that there are.
     fn all(&self) -> Vec<Registration>;
 }
@@ -105,11 +112,8 @@ pub(crate) async fn answer(
     }
     if path == "service/register" {
         let read = serde_json::from_slice(&body).map_err(|e| format!("this is no JSON: {e}"));
-        return match read
-            .and_then(|said: Value| read_one(&said))
-            .and_then(|one| registrar.register(one))
-        {
-            Ok(()) => done(),
+        return match read.and_then(|said: Value| read_one(&said)) {
+            Ok(one) => register(&**registrar, one).await,
             Err(why) => words(StatusCode::BAD_REQUEST, &why),
         };
     }
@@ -127,24 +131,55 @@ pub(crate) async fn answer(
         let note = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "note");
         note.map_or_else(|| "it says so itself".to_owned(), |(_, note)| note.into_owned())
     };
-    let reported = [("check/pass/", true), ("check/warn/", true), ("check/fail/", false)];
-    let by_path =
-        reported.into_iter().find_map(|(prefix, well)| Some((named(prefix)?, well, note())));
+    let reported =
+        [("check/pass/", "passing"), ("check/warn/", "warning"), ("check/fail/", "critical")];
+    let by_path = reported
+        .into_iter()
+        .find_map(|(prefix, status)| Some((named(prefix)?, report(status, note()))));
     let by_body = || {
-        let said: Value = serde_json::from_slice(&body).ok()?;
+        let said: Value = serde_json::from_slice(&body).unwrap_or_default();
         let output = text(&said, "output").unwrap_or_else(note);
-        Some((named("check/update/")?, text(&said, "status")? != "critical", output))
+        Some((named("check/update/")?, report(&text(&said, "status").unwrap_or_default(), output)))
     };
-    let Some((check, well, why)) = by_path.or_else(by_body) else {
-        return words(StatusCode::NOT_FOUND, "this part of Consul's API is not built");
+    let (check, report) = match by_path.or_else(by_body) {
+        Some((check, Ok(report))) => (check, report),
+        Some((_, Err(why))) => return words(StatusCode::BAD_REQUEST, &why),
+        None => return words(StatusCode::NOT_FOUND, "this part of Consul's API is not built"),
     };
     let found = registrar.all().into_iter().find(|one| one.check_ids.contains(&check));
     let Some(one) = found else {
         return words(StatusCode::NOT_FOUND, &format!("no check has the id {check:?} here"));
     };
-    match registrar.report(&one, if well { Ok(()) } else { Err(why) }).await {
+    match registrar.report(&one, report).await {
         Ok(()) => done(),
         Err(why) => words(StatusCode::INTERNAL_SERVER_ERROR, &why),
+    }
+}
+
+/// What one of Consul's words for a check's status says.
+fn report(status: &str, why: String) -> Result<Report, String> {
+    match status {
+        "passing" => Ok(Report { healthy: true, why: String::new() }),
+        "warning" => Ok(Report { healthy: true, why }),
+        "critical" => Ok(Report { healthy: false, why }),
+        _ => Err(format!("the Status {status:?} is none of passing, warning and critical")),
+    }
+}
+
+async fn register(registrar: &dyn Registrar, one: Registration) -> Response<Full<Bytes>> {
+    // Who registers again, to be sure, keeps the status that it has.
+    let first = report(&one.begins, "it has begun so".into()).ok();
+    let first = first.filter(|first| first.healthy && !registrar.all().contains(&one));
+    if let Err(why) = registrar.register(one.clone()) {
+        return words(StatusCode::BAD_REQUEST, &why);
+    }
+    let Some(first) = first else { return done() };
+    match registrar.report(&one, first).await {
+        Ok(()) => done(),
+        Err(why) => words(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            &format!("it is registered, and critical: {why}"),
+        ),
     }
 }
 
@@ -212,6 +247,8 @@ fn read_one(said: &Value) -> Result<Registration, String> {
         version: field(said, "meta").and_then(|meta| text(meta, "version")).unwrap_or_default(),
         checks: Vec::new(),
         check_ids: Vec::new(),
+        no_redirects: false,
+        begins: String::new(),
         every: EVERY,
         gone_after: None,
         service,
@@ -226,6 +263,14 @@ fn read_one(said: &Value) -> Result<Registration, String> {
         };
         one.check_ids.push(text(check, "checkid").or_else(|| text(check, "id")).unwrap_or(usual));
         one.checks.push(read_check(check)?);
+        one.no_redirects |= field(check, "disableredirects").is_some_and(|said| said == true);
+        if let Some(status) = text(check, "status") {
+            report(&status, String::new())?;
+            // The others are made at once, and tell how it is.
+            if field(check, "ttl").is_some() {
+                one.begins = status;
+            }
+        }
         let usual = if field(check, "ttl").is_some() { LOOK_EVERY } else { EVERY };
         one.every = one.every.min(time(check, "interval")?.unwrap_or(usual));
         one.gone_after = one.gone_after.max(time(check, "deregistercriticalserviceafter")?);
@@ -278,6 +323,8 @@ mod tests {
             version: "1.8".into(),
             checks: vec!["http://10.0.0.7:80/health".into()],
             check_ids: vec!["service:web-1".into()],
+            no_redirects: false,
+            begins: String::new(),
             every: Duration::from_secs(5),
             gone_after: Some(Duration::from_secs(60)),
         };
@@ -304,6 +351,7 @@ mod tests {
         assert!(refused(json!({"Kind": "connect-proxy"})).contains("mesh"));
         assert!(refused(json!({"Check": {"Args": ["true"]}})).starts_with("args"));
         assert!(refused(json!({"Check": {"HTTP": "exec:true"}})).contains("http://"));
+        assert!(refused(json!({"Check": {"TTL": "1s", "Status": "fine"}})).contains("passing"));
         assert!(refused(json!({"Check": {"TTL": "soon"}})).contains("duration"));
         assert!(refused(json!({"Check": {"HTTP": "http://x", "Method": "POST"}})).contains("GET"));
     }

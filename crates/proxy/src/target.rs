@@ -26,6 +26,8 @@ const IDLE_MS: u64 = 30_000;
 const FRESH_MS: u64 = 250;
 /// And only in the first part of the time after which the instance closes one: both may be busy.
 const FRESH_PART: u64 = 10;
+/// One that it has closed sooner was not idle for too long: it has closed it behind an answer, ms.
+const IDLE_MIN_MS: u64 = 8;
 
 /// Calls at once on one connection of HTTP/2; more take another.
 const CALLS_MAX: usize = 100;
@@ -140,9 +142,16 @@ impl Target {
             if connection.is_usable() {
                 return Some(connection);
             }
-            self.closes_after.fetch_min(now.since(since), Relaxed);
+            self.was_closed(now.since(since));
         }
         None
+    }
+
+    /// The instance has closed a connection that was idle for so long, ms.
+    fn was_closed(&self, idle: u64) {
+        if idle >= IDLE_MIN_MS {
+            self.closes_after.fetch_min(idle, Relaxed);
+        }
     }
 
     fn unreachable(&self, why: &str) -> Failure {
@@ -215,10 +224,12 @@ impl Target {
     /// Closes connections that nobody has used for long.
     pub fn sweep(&self) {
         let now = self.clock.now();
+        // It may have closed one for another reason. If not, that is soon seen again.
+        self.closes_after.store(IDLE_MS.min(2 * self.closes_after.load(Relaxed)), Relaxed);
         self.lock().retain_mut(|(connection, since)| {
             let usable = connection.is_usable();
             if !usable {
-                self.closes_after.fetch_min(now.since(*since), Relaxed);
+                self.was_closed(now.since(*since));
             }
             usable && now.since(*since) <= IDLE_MS
         });

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use synod_agent::check::{Check, CheckFlags};
+use synod_agent::check::{Check, CheckFlags, Rules};
 use synod_agent::reports::PhiFlags;
 use synod_agent::service::{Plan, run_until};
 use synod_client::Client;
-use synod_coord::{ServiceMode, check_service_name};
+use synod_coord::{Report, ServiceMode, check_service_name};
 use synod_proxy::{Registrar, Registration, Reported};
 use tokio::sync::{mpsc, watch};
 use tokio::task::LocalSet;
@@ -127,7 +127,8 @@ impl Registered {
             tags: one.tags.clone(),
             needs: Vec::new(),
             mode: ServiceMode::ActiveActive,
-            checks: CheckFlags::new(checks, one.every),
+            checks: CheckFlags::new(checks, one.every)
+                .by(Rules::Consul { follows: !one.no_redirects }),
             phi: PhiFlags::off(),
             on_promote: None,
             on_demote: None,
@@ -211,20 +212,18 @@ impl Registrar for Registered {
         }
     }
 
-    fn report(&self, one: &Registration, health: Result<(), String>) -> Reported {
+    fn report(&self, one: &Registration, Report { healthy, why }: Report) -> Reported {
         let (client, service, instance) =
             (self.client.clone(), one.service.clone(), self.instance(&one.id));
         Box::pin(async move {
-            let why = health.err();
-            let health = why.as_deref().map_or(Ok(()), Err);
-            let mut done = client.report(&service, &instance, health).await;
+            let mut done = client.report_with(&service, &instance, healthy, &why).await;
             // Programs report as soon as they have registered, which takes a moment.
             for _ in 0..REPORTS {
                 if done.is_ok() {
                     break;
                 }
                 tokio::time::sleep(REPORT_AGAIN).await;
-                done = client.report(&service, &instance, health).await;
+                done = client.report_with(&service, &instance, healthy, &why).await;
             }
             done.map_err(|e| e.to_string())
         })

@@ -18,7 +18,7 @@ use std::process::Stdio;
 use std::time::Duration;
 use synod_client::{Client, Error, Lock, LockOptions, Session, SessionOptions, SessionState};
 use synod_coord::{
-    Duty, Health, InstanceRecord, Role, ServiceMode, handover_key, need_not_wait, office,
+    Duty, Health, InstanceRecord, Role, ServiceMode, WARNING, handover_key, need_not_wait, office,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -428,7 +428,7 @@ impl<'a> Agent<'a> {
     fn checked(&mut self, result: Outcome<Passed>, health: &mut Health) {
         if self.begins {
             match &result {
-                Ok(Passed::All) => {
+                Ok(Passed::All | Passed::Warns(_)) => {
                     self.begins = false;
                     self.recovers(health);
                 }
@@ -438,6 +438,10 @@ impl<'a> Agent<'a> {
                 _ => {}
             }
         }
+        let warning = match &result {
+            Ok(Passed::Warns(words)) => short(&format!("{WARNING}{words}")),
+            _ => String::new(),
+        };
         let why = result.err().unwrap_or_default();
         match health.checked(why.is_empty()) {
             Some(healthy) => self.believes(healthy, &why),
@@ -452,6 +456,15 @@ impl<'a> Agent<'a> {
             }
             None => {}
         }
+        self.record.send_if_modified(|record| {
+            let is_other =
+                record.why != warning && (record.warning().is_some() || !warning.is_empty());
+            let changes = is_other && record.healthy == Some(true);
+            if changes {
+                record.why = warning;
+            }
+            changes
+        });
     }
 
     fn believes(&mut self, healthy: bool, why: &str) {

@@ -94,12 +94,9 @@ pub(crate) struct Inbox {
 }
 
 /// What the fields say of a body (RFC 9112, section 6.3).
-fn framing(fields: &Fields, version: Version) -> Result<Option<Left>, Unreadable> {
+fn framing(fields: &Fields) -> Result<Option<Left>, Unreadable> {
     let mut codings = fields.values(Name::TransferEncoding);
     if let Some(coding) = codings.next() {
-        if version == Version::HTTP_10 {
-            return Err(Because("HTTP/1.0 has no Transfer-Encoding"));
-        }
         return match coding.eq_ignore_ascii_case(b"chunked") && codings.next().is_none() {
             true => Ok(Some(Left::Size)),
             false => Err(Because("its Transfer-Encoding is not `chunked` alone")),
@@ -140,10 +137,11 @@ fn version(minor: Option<u8>) -> Version {
 
 /// Whether the sender of these fields means to go on with the connection.
 fn stays(fields: &Fields, version: Version) -> bool {
-    // One that says both may have been read in another way on its way here.
-    let both = fields.has(Name::TransferEncoding) && fields.has(Name::ContentLength);
+    // It may have been read in another way on its way here (RFC 9112, section 6.1).
+    let is_doubtful = fields.has(Name::TransferEncoding)
+        && (fields.has(Name::ContentLength) || version == Version::HTTP_10);
     let wants = version > Version::HTTP_10 || fields.has_word(Name::Connection, "keep-alive");
-    wants && !both && !fields.has_word(Name::Connection, "close")
+    wants && !is_doubtful && !fields.has_word(Name::Connection, "close")
 }
 
 /// Path and query of a request's first line, and the host if it names one.
@@ -249,7 +247,7 @@ impl Inbox {
             let method = method.map_err(|_| httparse::Error::Token)?;
             let (target, authority) = target(&method, head.path.unwrap_or_default())?;
             let (fields, version) = (Fields::parsed(head.headers, bytes), version(head.version));
-            let left = framing(&fields, version)?.unwrap_or_default();
+            let left = framing(&fields)?.unwrap_or_default();
             let request = Request { method, target, authority, version, fields, length: None };
             Ok(Some((bytes, (request, left))))
         })?;
@@ -275,7 +273,7 @@ impl Inbox {
             let mut response = Response { status, fields };
             let left = match response.is_bare(to_head) {
                 true => Left::Nothing,
-                false => framing(&response.fields, version)?.unwrap_or(Left::UntilClosed),
+                false => framing(&response.fields)?.unwrap_or(Left::UntilClosed),
             };
             let stays = left != Left::UntilClosed && stays(&response.fields, version);
             if response.fields.has(Name::TransferEncoding) {

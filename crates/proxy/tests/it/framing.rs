@@ -33,20 +33,20 @@ async fn what_can_be_read_in_two_ways_is_refused_and_the_connection_closed() {
         assert!(answer.starts_with("HTTP/1.1 400 "), "{head:?}: {answer}");
         assert_eq!(answer.matches("HTTP/1.1").count(), 1, "{head:?}: {answer}");
     }
-    let old = "POST / HTTP/1.0\r\nHost: web\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n";
-    assert!(wire(proxy.address(), old).await.contains(" 400 "));
     assert!(a.seen().is_empty(), "{:?}", a.seen());
 }
 
-/// RFC 9112 (section 6.3) lets a server go by the encoding if there is a length besides.
+/// RFC 9112 (section 6.3) lets a server go by the encoding if there is a length besides, or the version
+/// knows no encodings.
 #[tokio::test]
 async fn of_a_length_and_an_encoding_only_the_encoding_goes_on() {
     let a = Web::plain("a").await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
     let (length, encoding) = ("Content-Length: 4\r\n", "Transfer-Encoding: chunked\r\n");
-    for both in [format!("{length}{encoding}"), format!("{encoding}{length}")] {
+    let old = format!("0\r\nConnection: keep-alive\r\n{encoding}");
+    for both in [format!("1\r\n{length}{encoding}"), format!("1\r\n{encoding}{length}"), old] {
         let request = format!(
-            "POST / HTTP/1.1\r\nHost: web\r\n{both}\r\n2\r\nhi\r\n0\r\n\r\n\
+            "POST / HTTP/1.{both}Host: web\r\n\r\n2\r\nhi\r\n0\r\n\r\n\
              GET /hidden HTTP/1.1\r\nHost: web\r\n\r\n"
         );
         let answer = wire(proxy.address(), &request).await;
@@ -55,7 +55,7 @@ async fn of_a_length_and_an_encoding_only_the_encoding_goes_on() {
         assert!(!seen.to_lowercase().contains("content-length"), "{seen}");
         assert!(seen.ends_with("\r\n\r\n2\r\nhi\r\n0\r\n\r\n"), "{seen}");
     }
-    assert_eq!(a.seen().len(), 2);
+    assert_eq!(a.seen().len(), 3);
 }
 
 #[tokio::test]

@@ -1,9 +1,11 @@
 //! What clients must not lose: requests on connections that end, and answers to uploads that nobody
-//! wants. `SYNOD_REQUESTS` says how many of each are tried.
+//! wants. `SYNOD_REQUESTS` says how many of each are tried. If `SYNOD_HAPROXY` names that program, it gets
+//! the same requests, and what it loses is printed.
 
 use crate::web::{Web, proxy};
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use synod_client::Instance;
 use synod_proxy::Settings;
@@ -72,6 +74,55 @@ async fn all(
         .await
 }
 
+/// Ended when dropped.
+struct Peer(Child);
+
+impl Drop for Peer {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// HAProxy in front of an instance, with the connections to it shared as Synod's are.
+async fn haproxy(instance: &Instance) -> Option<(Peer, SocketAddr)> {
+    let program = std::env::var_os("SYNOD_HAPROXY")?;
+    let at =
+        TcpListener::bind("127.0.0.1:0").await.and_then(|free| free.local_addr()).expect("a port");
+    let settings = format!(
+        "listen web\n mode http\n timeout connect 2s\n timeout client 60s\n timeout server 60s\n \
+         http-reuse always\n bind {at}\n server a {}\n",
+        instance.record.address
+    );
+    let file = std::env::temp_dir().join(format!("synod-haproxy-{}.cfg", at.port()));
+    std::fs::write(&file, settings).expect("written");
+    let mut command = Command::new(program);
+    let peer = Peer(
+        command.args(["-db", "-f"]).arg(&file).stdin(Stdio::null()).spawn().expect("it starts"),
+    );
+    let listens = async {
+        while TcpStream::connect(at).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(crate::web::LONG, listens).await.expect("it listens");
+    std::fs::remove_file(file).expect("it is there");
+    Some((peer, at))
+}
+
+/// Each request says how it went wrong, if it did.
+async fn none_is_lost(
+    instance: Instance,
+    one: impl AsyncFn(SocketAddr, usize) -> String + Copy + 'static,
+) {
+    if let Some((_peer, at)) = haproxy(&instance).await {
+        println!("HAProxy lost {} of {}", all(at, one).await.len(), count());
+    }
+    let (proxy, _directory) = proxy(Settings::default(), vec![instance]).await;
+    let lost = all(proxy.address(), one).await;
+    assert!(lost.is_empty(), "{} of {}: {lost:?}", lost.len(), count());
+}
+
 /// Whether nothing has come, as the kernel knows it. A server that closes a connection with a request that it
 /// has not looked at loses that for everybody: nobody can tell that it did not read it.
 fn is_quiet(stream: &TcpStream) -> bool {
@@ -99,8 +150,7 @@ async fn no_post_is_lost_on_a_connection_that_ends() {
             }
         }
     };
-    let (proxy, _directory) = proxy(Settings::default(), vec![instance(serve).await]).await;
-    let lost = all(proxy.address(), async |at, n| {
+    none_is_lost(instance(serve).await, async |at, n| {
         tokio::time::sleep(Duration::from_millis((n % 23) as u64)).await;
         let mut stream = TcpStream::connect(at).await.expect("it listens");
         let post =
@@ -110,7 +160,6 @@ async fn no_post_is_lost_on_a_connection_that_ends() {
         if answer.starts_with("HTTP/1.1 200") { String::new() } else { format!("{answer:?}") }
     })
     .await;
-    assert!(lost.is_empty(), "{} of {}: {lost:?}", lost.len(), count());
 }
 
 /// It answers at the sight of the head, and closes.
@@ -121,8 +170,7 @@ async fn the_answer_to_a_refused_upload_arrives() {
         let answer = b"HTTP/1.1 413 Payload Too Large\r\ncontent-length: 5\r\nconnection: close\r\n\r\nlarge";
         let _ = stream.write_all(answer).await;
     };
-    let (proxy, _directory) = proxy(Settings::default(), vec![instance(serve).await]).await;
-    let lost = all(proxy.address(), async |at, n| {
+    none_is_lost(instance(serve).await, async |at, n| {
         let mut stream = TcpStream::connect(at).await.expect("it listens");
         let (pieces, piece) = (64, vec![b'x'; 64 << 10]);
         let form = match n % 2 {
@@ -151,5 +199,4 @@ async fn the_answer_to_a_refused_upload_arrives() {
         }
     })
     .await;
-    assert!(lost.is_empty(), "{} of {}: {lost:?}", lost.len(), count());
 }

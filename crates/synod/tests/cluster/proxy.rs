@@ -191,6 +191,20 @@ fn programs_register_themselves_as_they_do_at_consuls_agent() {
     until("the service", served);
     let active = || text(&run(&at, &["service", "health", "job"]).stdout).starts_with("1 active");
     until("what reports itself", active);
+    let health = |asked: &str| http(&pages, "GET", &format!("/v1/health/service/{asked}"), "").1;
+    let status_is = |asked: &str, status: &str| {
+        until(status, || health(asked).contains(&format!(r#""Status":"{status}""#)));
+    };
+    assert_eq!(put("check/warn/service:job?note=slow", "").ok(), Some(200));
+    status_is("job", "warning");
+    assert!(health("job").contains("slow") && health("job?passing") == "[]" && active());
+    assert_eq!(put("check/update/service:job", r#"{"Status": "passing"}"#).ok(), Some(200));
+    status_is("job?passing", "passing");
+    let begins = r#"{"Name": "early", "Tags": ["Blue"], "Port": 1, "Check": {"TTL": "60s", "Status": "passing"}}"#;
+    assert_eq!(put("service/register", begins).ok(), Some(200));
+    status_is("early?tag=blue&dc=dc1", "passing");
+    assert_eq!(health("early?node-meta=rack:1"), "[]");
+    assert!(health("early?dc=elsewhere").starts_with("No path to datacenter"));
     let program = r#"{"Name": "x", "Port": 1, "Check": {"HTTP": "exec:true"}}"#;
     assert_eq!(put("service/register", program).ok(), Some(400));
     // Whoever registers again with other words takes the place of the one before.
