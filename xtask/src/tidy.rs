@@ -26,6 +26,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-prom-yaml", 2, &[]),
     ("synod-net", 2, &[]),
     ("synod-metrics", 2, &[]),
+    ("synod-keeper", 2, &[]),
     ("synod-http", 3, &[]),
     ("synod-door-etcd", 4, &[]),
     ("synod-door-prom", 4, &[]),

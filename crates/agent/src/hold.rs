@@ -1,29 +1,19 @@
 //! A command that runs while something is held, and not a moment longer: with all
 //! that it started.
 
-use super::processes::{self, Process, end_all};
 use super::say;
 use super::signals::{Signals, asks_to_end, came_from_terminal};
 use super::terminal::{AtFirst, Terminal};
 use super::watchdog::{Named, Watchdog};
 use crate::Outcome;
-use rustix::process::{Pid, Signal, getpid, kill_process};
+use rustix::process::Signal;
 use std::io::ErrorKind;
-use std::os::unix::process::ExitStatusExt;
-use std::process::{ExitStatus, Stdio};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 use synod_client::{Session, since_boot_ms};
-use tokio::process::{Child, Command};
+use synod_keeper::{END_WITHIN, Program, Reach, exit_code_of, processes};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::Instant;
-
-/// How long a command may take to end when it is asked to, before it is killed.
-const END_WITHIN: Duration = Duration::from_secs(5);
-/// Between two looks whether what it started has ended.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
-/// Exit codes for a command that is not there, and for one that cannot be run.
-const NOT_THERE: i32 = 127;
-const NOT_RUNNABLE: i32 = 126;
 
 /// What is held, for the command to see.
 pub struct Holding {
@@ -92,12 +82,11 @@ pub async fn run_until(
             return Ok(Ended::Code(code));
         }
     };
-    let mut asked: Option<(String, Instant)> = None;
+    let mut asked = None;
     let mut told_to_end = false;
     loop {
-        let kill_at = asked.as_ref().map(|(_, at)| *at);
         tokio::select! {
-            status = held.child.wait() => {
+            status = held.program.ended() => {
                 let status = status.map_err(|e| format!("{program}: {e}"))?;
                 // What it left behind must not outlive the lock either.
                 let lost = tokio::select! {
@@ -106,13 +95,13 @@ pub async fn run_until(
                     why = &mut doubt => Some(why),
                     _ = signals.end() => None,
                 };
-                held.end_group();
+                held.program.end_rest();
                 if let Some(why) = lost {
                     return Ok(Ended::Lost(format!("what {program} had started was killed: {why}")));
                 }
                 return Ok(match asked {
                     // It was asked to end by others besides: they mean this process too.
-                    Some((why, _)) if !told_to_end => Ended::Asked(why),
+                    Some(why) if !told_to_end => Ended::Asked(why),
                     _ => match held.was_lost(status, doubt.as_mut()).await {
                         Some(why) => Ended::Lost(format!("{program} was killed: {why}")),
                         None => Ended::Code(code_of(status)),
@@ -125,10 +114,9 @@ pub async fn run_until(
                 return Ok(Ended::Lost(format!("{program} was killed: {why}")));
             }
             why = &mut leave, if asked.is_none() => {
-                held.ask(Signal::TERM);
-                asked = Some((why, Instant::now() + END_WITHIN));
+                held.program.leave(Signal::TERM);
+                asked = Some(why);
             }
-            () = at(kill_at) => held.kill().await,
             () = held.watchdog.keep_quiet(session) => {}
             signal = signals.next() => {
                 told_to_end |= asked.is_some() && asks_to_end(signal);
@@ -136,14 +124,6 @@ pub async fn run_until(
             }
             _ = children.recv() => held.children_changed().await,
         }
-    }
-}
-
-/// Returns at that time; never, if there is none.
-async fn at(time: Option<Instant>) {
-    match time {
-        Some(time) => tokio::time::sleep_until(time).await,
-        None => std::future::pending().await,
     }
 }
 
@@ -167,14 +147,10 @@ impl From<String> for Unstarted {
 
 impl Unstarted {
     fn of(program: &str, e: &std::io::Error) -> Unstarted {
-        let code = match e.kind() {
-            ErrorKind::TimedOut => {
-                return Unstarted::Lost(format!("{program} was not begun: it was too late for it"));
-            }
-            ErrorKind::NotFound => NOT_THERE,
-            _ => NOT_RUNNABLE,
-        };
-        Unstarted::Not { code, why: format!("cannot run {program}: {e}") }
+        if e.kind() == ErrorKind::TimedOut {
+            return Unstarted::Lost(format!("{program} was not begun: it was too late for it"));
+        }
+        Unstarted::Not { code: exit_code_of(e), why: format!("cannot run {program}: {e}") }
     }
 
     fn words(self) -> String {
@@ -188,18 +164,10 @@ impl Unstarted {
 /// a part of this process's group.
 pub struct Held {
     /// The command itself.
-    pub child: Child,
+    pub program: Program,
     /// What ends it if this process cannot.
     pub watchdog: Watchdog,
     terminal: Option<Terminal>,
-    /// What was below this process before the command, and is not the command's: a shell
-    /// that becomes this program (`exec`) leaves it what it had started.
-    others: Vec<Process>,
-    /// By what it was asked to end.
-    asked: Option<Signal>,
-    /// What it had started in other groups then.
-    elsewhere: Vec<Process>,
-    pid: u32,
 }
 
 impl Held {
@@ -221,44 +189,36 @@ impl Held {
         session: Option<&Session>,
         terminal: Option<Terminal>,
     ) -> Result<Held, Unstarted> {
-        let others = terminal.as_ref().map_or_else(Vec::new, |_| processes::below(getpid()));
         let mut watchdog = Watchdog::start(session)?;
         let mut command = Command::new(program);
-        command.args(args).kill_on_drop(true);
+        command.args(args);
         command.envs(holding.environment.iter().map(|(name, value)| (name, value)));
-        match &terminal {
-            // What the command started and has left behind is this process's then.
-            Some(_) => drop(rustix::process::set_child_subreaper(Some(getpid()))),
-            None => {
-                command.process_group(0);
-                let typed = rustix::termios::isatty(std::io::stdin());
-                command.stdin(if typed { Stdio::null() } else { Stdio::inherit() });
-            }
+        if terminal.is_none() && rustix::termios::isatty(std::io::stdin()) {
+            command.stdin(Stdio::null());
         }
         let stops = terminal.as_ref().map(Terminal::at_first);
         let until = session.map_or(u64::MAX, Session::may_run_until_ms);
         before_it_begins(&mut command, watchdog.input(), until, stops);
-        let child = processes::spawn(&mut command).map_err(|e| Unstarted::of(program, &e))?;
-        let pid = child.id().unwrap_or(0);
-        watchdog.over(pid);
-        Ok(Held { child, watchdog, terminal, others, asked: None, elsewhere: Vec::new(), pid })
+        let reach = if terminal.is_some() { Reach::Terminal } else { Reach::Group };
+        let program =
+            Program::start(&mut command, reach).map_err(|e| Unstarted::of(program, &e))?;
+        watchdog.over(program.pid());
+        Ok(Held { program, watchdog, terminal })
     }
 
     /// Asks it to end and waits for that, with all that it started. It is killed if that
     /// takes too long, if the session comes to be in doubt, or when `at_once` returns.
     pub async fn end(mut self, session: &Session, at_once: impl Future<Output = ()>) {
-        tokio::pin!(at_once);
-        self.ask(Signal::TERM);
-        let late = Instant::now() + END_WITHIN;
+        self.program.ask(Signal::TERM);
         let too_late = async {
             tokio::select! {
-                () = tokio::time::sleep_until(late) => {}
+                () = tokio::time::sleep(END_WITHIN) => {}
                 () = session.closer_than(session.kill_margin()) => {}
-                () = &mut at_once => {}
+                () = at_once => {}
             }
         };
         tokio::select! {
-            () = self.has_ended(session) => self.end_group(),
+            () = self.has_ended(session) => self.program.end_rest(),
             () = too_late => self.kill().await,
         }
     }
@@ -268,7 +228,7 @@ impl Held {
     async fn has_ended(&mut self, session: &Session) {
         loop {
             tokio::select! {
-                status = self.child.wait() => {
+                status = self.program.ended() => {
                     if let Ok(status) = status {
                         self.rest_ends(&status, Some(session)).await;
                     }
@@ -281,55 +241,20 @@ impl Held {
 
     /// Kills it with all that it started, in other groups too, and waits for its end.
     pub async fn kill(&mut self) {
-        if let Some(pid) = self.living() {
-            end_all(pid);
-        }
-        let _ = self.child.wait().await;
-        self.end_group();
+        self.program.kill();
+        let _ = self.program.ended().await;
     }
 
-    /// The command's process, if it has not ended.
-    fn living(&self) -> Option<Pid> {
-        self.child.id().and_then(|id| Pid::from_raw(id as i32))
-    }
-
-    /// Ends what the command left behind in its group, and what did not end when it was
-    /// asked to.
-    pub fn end_group(&self) {
-        if self.terminal.is_some() {
-            processes::end_own(&self.not_its_own(), self.asked.is_some());
-        }
-        if let Some(pid) = Pid::from_raw(self.pid as i32) {
-            processes::end_rest(pid, &self.elsewhere);
-        }
-    }
-
-    /// What is below this process and not the command's.
-    fn not_its_own(&self) -> Vec<Process> {
-        self.others.iter().copied().chain(self.watchdog.process()).collect()
-    }
-
-    /// The command was asked to end, and has: what it had started in other groups is asked
-    /// now, if it lives still, and has some time to end.
+    /// If the command was asked to end, and has: what it had started has some time to end, too.
     async fn rest_ends(&mut self, status: &ExitStatus, session: Option<&Session>) {
-        if self.terminal.is_some() {
-            // Those in other groups do not have what was typed.
-            let by = |s: &Signal| {
-                let code = 128 + s.as_raw();
-                came_from_terminal(*s)
-                    && (status.signal() == Some(s.as_raw()) || status.code() == Some(code))
-            };
-            self.asked = self.asked.or([Signal::INT, Signal::QUIT].into_iter().find(by));
-            if self.asked.is_some() {
-                self.elsewhere = processes::own_elsewhere(&self.not_its_own());
-            }
-        }
-        let Some(signal) = self.asked else { return };
-        let mut rest = processes::ask_orphans(&self.elsewhere, signal);
-        let late = Instant::now() + END_WITHIN;
-        while !rest.is_empty() && Instant::now() < late {
+        let ended_by = |s: &Signal| came_from_terminal(*s) && code_of(*status) == 128 + s.as_raw();
+        let typed = [Signal::INT, Signal::QUIT].into_iter().find(ended_by);
+        let rest = self.program.rest_ends(typed.filter(|_| self.terminal.is_some()));
+        tokio::pin!(rest);
+        loop {
             tokio::select! {
-                () = tokio::time::sleep(LOOK_EVERY) => rest = processes::ask_orphans(&rest, signal),
+                biased;
+                () = &mut rest => return,
                 () = self.watchdog.keep_quiet(session) => {}
             }
         }
@@ -354,35 +279,23 @@ impl Held {
         }
     }
 
-    /// Asks it to end with its group. What is in others is asked when it has ended: whoever
-    /// passes signals on does that before.
-    fn ask(&mut self, signal: Signal) {
-        if let Some(pid) = self.living() {
-            self.asked = Some(signal);
-            let mut new = processes::ask(pid, signal);
-            new.retain(|process| !self.elsewhere.iter().any(|known| known.is(process)));
-            self.elsewhere.append(&mut new);
-        }
-    }
-
     /// A signal that came for it: what asks it to end is for all that it started, what
     /// has a meaning of its own for it alone.
     fn pass_on(&mut self, signal: Signal) {
         let has_it = self.terminal.is_some() && came_from_terminal(signal);
-        let Some(pid) = self.living() else { return };
         if signal == Signal::CONT || (has_it && asks_to_end(signal)) {
-            processes::wake_all(pid);
+            self.program.wake();
         } else if asks_to_end(signal) {
-            self.ask(signal);
+            self.program.ask(signal);
         } else {
-            let _ = kill_process(pid, signal);
+            self.program.signal(signal);
         }
     }
 
     /// At a terminal: follows the command when it is stopped, and lets go what it has left
     /// behind that has ended.
     async fn children_changed(&mut self) {
-        let (Some(terminal), Some(command)) = (&self.terminal, self.living()) else { return };
+        let (Some(terminal), Some(command)) = (&self.terminal, self.program.pid()) else { return };
         terminal.follow_stop(command).await;
         processes::let_orphans_go();
     }
@@ -421,10 +334,10 @@ mod tests {
         let begin = |until| {
             let mut command = Command::new("true");
             before_it_begins(&mut command, watchdog.as_raw_fd(), until, None);
-            processes::spawn(&mut command).map_err(|e| Unstarted::of("true", &e))
+            Program::start(&mut command, Reach::Group).map_err(|e| Unstarted::of("true", &e))
         };
         assert!(matches!(begin(since_boot_ms()), Err(Unstarted::Lost(_))));
-        let Ok(mut begun) = begin(u64::MAX) else { panic!("it did not begin") };
-        assert!(begun.wait().await.is_ok_and(|status| status.success()));
+        let Ok(begun) = begin(u64::MAX) else { panic!("it did not begin") };
+        assert!(begun.ended().await.is_ok_and(|status| status.success()));
     }
 }

@@ -7,7 +7,6 @@
 pub mod access;
 pub mod check;
 pub mod hold;
-pub mod processes;
 pub mod progress;
 pub mod reports;
 pub mod say;
@@ -19,6 +18,7 @@ pub mod watchdog;
 
 pub use say::{note, printable};
 pub use synod_client::reason as words;
+pub use synod_keeper::processes;
 
 /// What went wrong, in words for the person who typed the command.
 pub type Outcome<T = ()> = Result<T, String>;

@@ -1,11 +1,9 @@
 //! Commands of checks and hooks, run by `sh -c`: each with all that it starts a process
 //! group of its own, which ends as a whole, and with what it started in others.
 
-use super::processes;
 use crate::Outcome;
-use rustix::process::Pid;
-use std::process::Stdio;
-use tokio::process::Command;
+use std::process::{Command, Stdio};
+use synod_keeper::{Program, Reach};
 
 /// What becomes of what a command that succeeded has left running.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -14,18 +12,6 @@ pub enum LeftBehind {
     Stays,
     /// It ends too.
     Ends,
-}
-
-/// Kills a group when it is dropped.
-struct Group(Option<Pid>);
-
-impl Drop for Group {
-    fn drop(&mut self) {
-        if let Some(leader) = self.0 {
-            // Nobody may be left in it.
-            processes::end_rest(leader, &[]);
-        }
-    }
 }
 
 /// Runs a command to its end. When it fails, or when nobody waits for it any more, all
@@ -37,19 +23,14 @@ pub async fn run(
     left: LeftBehind,
 ) -> Outcome {
     let mut shell = Command::new("sh");
-    shell.args(["-c", command]).stdin(Stdio::null()).stdout(stdout).process_group(0);
+    shell.args(["-c", command]).stdin(Stdio::null()).stdout(stdout);
     shell.envs(environment.iter().map(|(name, value)| (name, value)));
-    let child = processes::spawn(shell.kill_on_drop(true));
-    let mut child = child.map_err(|e| format!("sh: {e}"))?;
-    let mut group = Group(child.id().and_then(|id| Pid::from_raw(id as i32)));
-    let status = child.wait().await.map_err(|e| format!("sh: {e}"))?;
-    if !status.success() {
-        return Err(format!("{command}: {status}"));
+    let shell = Program::start(&mut shell, Reach::Group).map_err(|e| format!("sh: {e}"))?;
+    let status = shell.ended().await.map_err(|e| format!("sh: {e}"))?;
+    if !status.success() || left == LeftBehind::Ends {
+        shell.end_rest();
     }
-    if left == LeftBehind::Stays {
-        group.0 = None;
-    }
-    Ok(())
+    status.success().then_some(()).ok_or_else(|| format!("{command}: {status}"))
 }
 
 #[cfg(test)]
@@ -106,6 +87,7 @@ mod tests {
         assert!(run(&command, &[], Stdio::null(), LeftBehind::Stays).await.is_ok());
         assert!(beats_on(&beats).await);
         let pid = std::fs::read_to_string(dir.path().join("beats.pid")).expect("its group");
-        let _group = Group(Pid::from_raw(pid.trim().parse().expect("a number")));
+        let group = rustix::process::Pid::from_raw(pid.trim().parse().expect("a number"));
+        synod_keeper::processes::end_all(group.expect("a group"));
     }
 }

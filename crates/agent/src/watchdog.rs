@@ -7,20 +7,22 @@
 //! monotonic clock, the command may run; and `pid` with the command's process. The end
 //! of the input is the end of the holder.
 
-use super::processes::{self, Process, end_all};
 use super::say;
 use super::signals::Signals;
 use crate::Outcome;
 use clap::Args;
-use rustix::process::{Pid, getppid};
+use rustix::process::{Pid, Signal, getppid};
 use std::ffi::CString;
 use std::io::ErrorKind;
 use std::os::fd::{AsFd, AsRawFd};
-use std::process::Stdio;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 use synod_client::{Session, since_boot_ms};
+use synod_keeper::processes::end_all;
+use synod_keeper::{Program, Reach};
 use tokio::net::unix::pipe::Receiver;
-use tokio::process::{Child, ChildStdin, Command};
+use tokio::process::ChildStdin;
 use tokio::time::Instant;
 
 /// Its name for the system.
@@ -152,8 +154,8 @@ async fn late(until: Option<u64>) {
 
 /// The holder's end of it.
 pub struct Watchdog {
-    process: Child,
-    /// Apart from the process: who waits for its end would close it.
+    process: Program,
+    /// Writes to it do not block.
     input: Option<ChildStdin>,
     /// The command's.
     pid: Option<Pid>,
@@ -167,19 +169,14 @@ impl Watchdog {
         // command line has `synod` in it: who kills all holders by that must not kill it.
         let mut command = Command::new("/proc/self/exe");
         command.arg0(NAME).arg("watchdog");
+        command.stdin(Stdio::piped()).stdout(Stdio::null());
+        let failed = |e| format!("cannot start the watchdog: {e}");
         // In a group of its own: what is meant for the holder must not end it.
-        command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null());
-        let process = processes::spawn(command.kill_on_drop(true));
-        let mut process = process.map_err(|e| format!("cannot start the watchdog: {e}"))?;
-        let input = process.stdin.take();
+        let mut process = Program::start(&mut command, Reach::Group).map_err(failed)?;
+        let input = process.stdin.take().map(ChildStdin::from_std).transpose().map_err(failed)?;
         let watchdog = Watchdog { process, input, pid: None, has_killed: false };
         watchdog.tell_deadline(session);
         Ok(watchdog)
-    }
-
-    /// Its process.
-    pub fn process(&self) -> Option<Process> {
-        self.process.id().and_then(|id| Pid::from_raw(id as i32)).and_then(Process::of)
     }
 
     /// Where the command, before its program begins, writes [`Named`].
@@ -190,15 +187,15 @@ impl Watchdog {
     /// Whether it has killed the command: it ends in order only then, and at once.
     pub async fn has_killed(&mut self) -> bool {
         if !self.has_killed {
-            let end = tokio::time::timeout(ENDS_WITHIN, self.process.wait()).await;
+            let end = tokio::time::timeout(ENDS_WITHIN, self.process.ended()).await;
             self.has_killed = end.is_ok_and(|status| status.is_ok_and(|s| s.success()));
         }
         self.has_killed
     }
 
     /// The command was started, as this process.
-    pub fn over(&mut self, pid: u32) {
-        self.pid = Pid::from_raw(pid as i32);
+    pub fn over(&mut self, pid: Option<Pid>) {
+        self.pid = pid;
     }
 
     /// Tells it, now and then, until when the command may run. Returns when it is time to tell
@@ -215,7 +212,7 @@ impl Watchdog {
         tokio::select! {
             () = tokio::time::sleep(again) => {}
             () = doubt => {}
-            status = self.process.wait() => {
+            status = self.process.ended() => {
                 self.has_killed |= status.is_ok_and(|s| s.success());
                 match self.has_killed {
                     true => tokio::time::sleep(REST).await,
@@ -265,7 +262,8 @@ impl Watchdog {
 impl Drop for Watchdog {
     /// The command has ended. The watchdog must be gone before its input ends.
     fn drop(&mut self) {
-        let _ = self.process.start_kill();
+        self.process.signal(Signal::KILL);
+        let _ = self.process.wait();
     }
 }
 

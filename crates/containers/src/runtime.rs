@@ -4,7 +4,7 @@ use crate::Image;
 use crate::root::{ROOT, UPPER, WORK};
 use crate::unpack::read_inside;
 use serde::Deserialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
@@ -83,11 +83,16 @@ fn ends_at_once() -> Option<Vec<u8>> {
 impl Runtime {
     /// Finds one that can start a container on this machine, by starting one. `folder` is for what it notes;
     /// the container's control groups are made in `groups`, which are seen from those of this process.
-    pub async fn find(folder: &Path, groups: &str) -> Result<Runtime, String> {
+    /// Containers of an earlier process are removed, but for those that `stay` names.
+    pub async fn find(
+        folder: &Path,
+        groups: &str,
+        stay: &BTreeSet<String>,
+    ) -> Result<Runtime, String> {
         let mut why = Vec::new();
         for program in KNOWN {
             let runtime = Runtime { program, state: folder.join(program) };
-            runtime.end_left().await;
+            runtime.end_left(stay).await;
             match runtime.probe(&folder.join(PROBE), &format!("{groups}/{PROBE}")).await {
                 Ok(()) => return Ok(runtime),
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
@@ -205,9 +210,12 @@ impl Runtime {
     }
 
     /// The same of all that an earlier process of this node has left behind.
-    async fn end_left(&self) {
+    async fn end_left(&self, stay: &BTreeSet<String>) {
         for entry in fs::read_dir(&self.state).into_iter().flatten().flatten() {
-            self.delete(&entry.file_name().to_string_lossy()).await;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if !stay.contains(&name) {
+                self.delete(&name).await;
+            }
         }
     }
 }

@@ -1,10 +1,10 @@
 //! The agent: says what its node offers, and runs what it has grants for.
 
-use crate::left::LeftTask;
+use crate::left::{Begun, Left};
 use crate::node::Stop;
 use crate::records::encode;
-use crate::work::{Ask, Shared, Work, run_name};
-use crate::{Known, View, keys};
+use crate::work::{Ask, Shared, Stays, Work, run_name};
+use crate::{Event, Known, View, keys};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 
 /// Pause after something could not be read or written.
 const AFTER_FAILURE: Duration = Duration::from_millis(200);
-/// How long tasks may take to be left to the next program: less than their session lasts.
+/// How long tasks may take to be left to an agent that comes at once: less than their session lasts.
 const LEFT_WITHIN: Duration = Duration::from_secs(2);
 /// Things that a task is asked before it looks.
 const ASKS_MAX: usize = 4;
@@ -27,21 +27,27 @@ pub(crate) struct Agent {
     shared: Arc<Shared>,
     /// By the names of their runs ([`run_name`]); each as long as its grant is there.
     asks: BTreeMap<String, mpsc::Sender<Ask>>,
-    works: JoinSet<Option<LeftTask>>,
+    works: JoinSet<Option<Stays>>,
 }
 
 impl Agent {
-    /// One that goes on with these tasks.
-    pub fn new(shared: Arc<Shared>, tasks: Vec<LeftTask>) -> Agent {
+    /// One that goes on with these tasks. Those whose runs are not `granted` any more are ended.
+    pub fn new(shared: Arc<Shared>, left: Left, granted: impl Fn(&str) -> bool) -> Agent {
         let mut agent = Agent { shared, asks: BTreeMap::new(), works: JoinSet::new() };
-        for left in tasks {
-            let (job, task, token) = (left.name.clone(), left.task, left.token);
-            let (shared, grant) = (agent.shared.clone(), left.grant.clone());
+        for (run, (Begun { job, task, token, grant, .. }, keeper)) in left {
+            let (shared, name) = (agent.shared.clone(), job.name.clone());
             let (ask, asks) = mpsc::channel(ASKS_MAX);
-            // Without its grant it hears of that when these are read.
-            agent.asks.insert(run_name(&job, task, token), ask);
-            let work = Work { shared, job, task, token, grant };
-            agent.works.spawn(work.resume(left, asks));
+            if granted(&run) {
+                Event::Adopted { job: name.clone(), task, node: shared.settings.name.clone() }
+                    .tell();
+                agent.asks.insert(run, ask);
+            } else {
+                Event::Outlived { job: name.clone(), task, node: shared.settings.name.clone() }
+                    .tell();
+                drop(ask);
+            }
+            let work = Work { shared, job: name, task, token, grant };
+            agent.works.spawn(work.resume(job, keeper, asks));
         }
         agent
     }
@@ -135,10 +141,14 @@ impl Agent {
         }
     }
 
-    /// Ends all tasks and waits for that, or leaves them to the next program of this process.
-    pub async fn end(mut self, stop: Stop) -> Vec<LeftTask> {
+    /// Ends tasks and waits for that. Gives those that are left to the next agent.
+    pub async fn end(mut self, stop: Stop) -> Vec<Stays> {
         let _ = self.shared.closing.set(Instant::now());
-        let word = if stop == Stop::GoesOn { Ask::Stay } else { Ask::Close };
+        let word = match stop {
+            Stop::Ends => Ask::Close,
+            Stop::Restarts => Ask::Restart,
+            Stop::GoesOn => Ask::Stay,
+        };
         for ask in self.asks.values() {
             let _ = ask.try_send(word.clone());
         }
@@ -148,11 +158,16 @@ impl Agent {
                 left.extend(done.ok().flatten());
             }
         };
-        if stop == Stop::Ends {
+        if stop != Stop::GoesOn {
             all.await;
         } else if tokio::time::timeout(LEFT_WITHIN, all).await.is_err() {
-            // One that waits for the cluster, say, begins anew. The others must not end for it.
+            // One that waits for the cluster, say, must not hold up the others. It may run, so it keeps its
+            // grant, too.
             self.works.shutdown().await;
+            let slow =
+                self.asks.into_keys().filter(|run| left.iter().all(|stays| stays.run != *run));
+            let slow: Vec<_> = slow.map(|run| Stays { run, registered: None }).collect();
+            left.extend(slow);
         }
         left
     }

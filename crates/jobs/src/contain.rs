@@ -2,10 +2,10 @@
 
 use crate::fate::Run;
 use crate::groups::{Group, Groups, Level};
-use crate::keeper::Order;
+use crate::keeper::{Order, WORK};
 use crate::work::{Ask, Shared};
 use crate::{End, Job, Leave, Refused};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use synod_client::Client;
@@ -48,14 +48,18 @@ pub(crate) struct Containers {
 }
 
 impl Containers {
-    /// Finds out whether images can run here.
-    pub async fn find(folder: &Path, groups: &Groups) -> Result<Containers, String> {
+    /// Finds out whether images can run here. The containers of the runs in `stay` are left alone.
+    pub async fn find(
+        folder: &Path,
+        groups: &Groups,
+        stay: &BTreeSet<String>,
+    ) -> Result<Containers, String> {
         let groups = match (groups.level(), groups.name()) {
             (Level::Groups1 | Level::Groups2, Some(name)) => name,
             _ => return Err("this process may not make control groups".into()),
         };
         let images = Images::open(&folder.join(IMAGES)).map_err(|e| e.to_string())?;
-        let runtime = Runtime::find(&folder.join(RUNTIME), &groups).await?;
+        let runtime = Runtime::find(&folder.join(RUNTIME), &groups, stay).await?;
         Ok(Containers { images: Arc::new(images), runtime })
     }
 }
@@ -88,7 +92,7 @@ impl Ready {
                         let end = End::NotStarted { error };
                         Some(Run::Ended { end, stderr: String::new() })
                     }
-                    Some(Ask::Close | Ask::Stay) | None => None,
+                    Some(Ask::Close | Ask::Restart | Ask::Stay) | None => None,
                 }));
             }
         };
@@ -125,7 +129,7 @@ impl Container {
         let registry = async move { Registry::find(&client, &near).await };
         let files = containers.images.get(digest, registry).await.map_err(failed)?;
         let name = order.folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let folder = order.folder.join("work").join(LAYER);
+        let folder = order.folder.join(WORK).join(LAYER);
         let mut env: BTreeMap<String, String> = std::mem::take(&mut order.env);
         let said = |name: &String| job.env.contains_key(name) || job.env_from.contains_key(name);
         env.retain(|name, _| said(name) || !OF_MACHINE.contains(&&**name));
@@ -157,7 +161,7 @@ impl Container {
         let files = containers.images.get(image.digest.as_ref()?, registry).await.ok();
         let (runtime, image) = (containers.runtime.clone(), image.name.clone());
         let name = task.file_name()?.to_string_lossy().into_owned();
-        let folder = task.join("work").join(LAYER);
+        let folder = task.join(WORK).join(LAYER);
         Some(Container { runtime, name, image, folder, _files: files })
     }
 

@@ -130,6 +130,24 @@ pub enum Event {
         /// Where.
         node: String,
     },
+    /// An agent goes on with a task that an earlier one has begun.
+    Adopted {
+        /// Its job.
+        job: String,
+        /// Its number.
+        task: u32,
+        /// Where.
+        node: String,
+    },
+    /// An agent has found a task of an earlier one, whose place was lost meanwhile.
+    Outlived {
+        /// Its job.
+        job: String,
+        /// Its number.
+        task: u32,
+        /// Where.
+        node: String,
+    },
     /// A task's run ended.
     Ended {
         /// Its job.
@@ -159,6 +177,8 @@ impl Event {
             Event::Updated { .. } => "service_updated",
             Event::Returns { .. } => "service_returns",
             Event::Began { .. } => "task_began",
+            Event::Adopted { .. } => "task_adopted",
+            Event::Outlived { .. } => "task_outlived",
             Event::Ended { .. } => "task_ended",
         }
     }
@@ -173,6 +193,8 @@ impl Event {
             | Event::Moved { job, task, node }
             | Event::Surplus { job, task, node }
             | Event::Began { job, task, node }
+            | Event::Adopted { job, task, node }
+            | Event::Outlived { job, task, node }
             | Event::Ended { job, task, node, .. } => (Some(job), Some(*task), Some(node)),
             Event::Forgotten { job }
             | Event::Updated { job, .. }
@@ -274,6 +296,12 @@ impl fmt::Display for Event {
                 )
             }
             Event::Began { job, task, node } => write!(f, "{job}/{task} begins at {node}"),
+            Event::Adopted { job, task, node } => {
+                write!(f, "{job}/{task} goes on at {node}: the node is back in time")
+            }
+            Event::Outlived { job, task, node } => {
+                write!(f, "{job}/{task} at {node} is to end: the node was away for too long")
+            }
             Event::Ended { job, task, node, end } => write!(f, "{job}/{task} at {node}: {end}"),
         }
     }

@@ -1,10 +1,11 @@
 //! Whole clusters of jobs under faults, from a seed: agents, programs and schedulers hang, die,
-//! are cut off and return, and transactions come late or never. What is checked is what runs:
+//! are cut off and return, agents restart and adopt what runs, and transactions come late or never. What is checked is what runs:
 //! nothing of a machine, and no licence, is in use twice. No task ends for good but by itself.
 
 use crate::decide::decide;
 use crate::fate::{self, Ran, Reruns, Run};
 use crate::keyspace::Keys;
+use crate::left;
 use crate::records::encode;
 use crate::work::run_name;
 use crate::{
@@ -41,6 +42,8 @@ enum Bug {
     GivenTooEarly,
     /// A task that its keeper ended, since its node stood still, has ended for good.
     EndsWithPause,
+    /// An agent that restarts goes on with all that runs, without a look at the grants.
+    AdoptsBlindly,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,7 +51,9 @@ enum Health {
     Well,
     /// Nobody hears of it, and it hears of nothing; what it has started goes on.
     Hangs,
-    /// So has all that it had started.
+    /// It has ended; what it has started goes on, and the next agent finds that.
+    Away,
+    /// It has ended, and so has all that it had started.
     Dead,
 }
 
@@ -89,6 +94,8 @@ struct World {
     bug: Option<Bug>,
     /// How often something was in use.
     used: u64,
+    /// Tasks that ran on under another agent.
+    adopted: u64,
 }
 
 impl World {
@@ -104,6 +111,7 @@ impl World {
             old: Rc::default(),
             bug,
             used: 0,
+            adopted: 0,
         };
         let licences = Licences { count: LICENCES };
         world.keys.put(keys::licences("x"), encode(&licences), 0);
@@ -173,15 +181,47 @@ impl World {
     /// One of them changes for the worse, or is well again.
     fn fault(&mut self, rng: &mut Rng) {
         let number = rng.below(self.processes.len() as u64) as usize;
-        let health = [Health::Well, Health::Hangs, Health::Dead][rng.below(3) as usize];
-        let was = std::mem::replace(&mut self.processes[number].health, health);
-        if health == Health::Dead {
-            self.processes[number].uses.clear();
-        }
-        if was == Health::Dead && health == Health::Well {
+        let ended = if number < MACHINES.len() { Health::Away } else { Health::Dead };
+        let all = [Health::Well, Health::Well, Health::Hangs, Health::Dead, ended];
+        let health = all[rng.below(all.len() as u64) as usize];
+        let process = &mut self.processes[number];
+        match (process.health, health) {
             // Another process, which knows nothing of the first.
-            self.processes[number] = self.begin(number);
+            (Health::Dead, Health::Well) => self.processes[number] = self.begin(number),
+            (Health::Away, Health::Well) => self.restart(number, rng),
+            (Health::Dead, _) | (Health::Away, Health::Hangs) => {}
+            (_, Health::Dead) => {
+                process.health = health;
+                process.uses.clear();
+            }
+            _ => process.health = health,
         }
+    }
+
+    /// The next agent finds what runs, takes over its grants as it has read them, and ends the rest.
+    fn restart(&mut self, node: usize, rng: &mut Rng) {
+        let next = self.begin(node);
+        let Process { uses, begun, over, session: earlier, .. } =
+            std::mem::replace(&mut self.processes[node], next);
+        let (name, session) = (node.to_string(), self.processes[node].session);
+        let read = self.keys.entries.clone();
+        if rng.below(3) == 0 {
+            // It is slow.
+            self.keys.end(earlier);
+        }
+        let mut granted = BTreeSet::new();
+        for (run, key, grant) in left::grants_of(&read, &name, &begun) {
+            let (condition, change) = left::moved(key, grant, session);
+            if self.bug != Some(Bug::AdoptsBlindly) && self.keys.write(&[condition], vec![change]) {
+                granted.insert(run);
+            }
+        }
+        self.keys.end(earlier);
+        let agent = &mut self.processes[node];
+        let stays = |run: &String| granted.contains(run) || self.bug == Some(Bug::AdoptsBlindly);
+        agent.uses = uses.into_iter().filter(|(run, _)| stays(run)).collect();
+        self.adopted += agent.uses.len() as u64;
+        (agent.begun, agent.over) = (begun, over);
     }
 
     /// Sessions are renewed or end; work is killed before its session can have ended.
@@ -383,8 +423,8 @@ fn ended(
     (vec![Condition::Created(key.clone(), token)], vec![put, Change::Delete(key)])
 }
 
-/// A life of a cluster; how often something was in use.
-fn live(seed: u64, bug: Option<Bug>) -> Result<u64, String> {
+/// A life of a cluster; how often something was in use, and how many tasks were adopted.
+fn live(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
     let (rng, mut world) = (&mut Rng::new(seed), World::new(bug));
     for _ in 0..200 {
         world.tick();
@@ -403,18 +443,25 @@ fn live(seed: u64, bug: Option<Bug>) -> Result<u64, String> {
         world.arrives(rng);
         world.check().map_err(|why| format!("seed {seed}, at {}: {why}", world.now))?;
     }
-    Ok(world.used)
+    Ok((world.used, world.adopted))
 }
 
 #[test]
 fn nothing_is_in_use_twice_under_all_faults() {
-    let used: u64 = (0..60).map(|seed| live(seed, None).expect("nothing is used twice")).sum();
-    assert!(used > 20_000, "{used}");
+    let lives = (0..60).map(|seed| live(seed, None).expect("nothing is used twice"));
+    let (used, adopted) = lives.fold((0, 0), |sum, life| (sum.0 + life.0, sum.1 + life.1));
+    assert!(used > 20_000 && adopted > 10, "{used} {adopted}");
 }
 
 #[test]
 fn the_check_finds_planted_bugs() {
-    let bugs = [Bug::OldStates, Bug::OutlivesSession, Bug::GivenTooEarly, Bug::EndsWithPause];
+    let bugs = [
+        Bug::OldStates,
+        Bug::OutlivesSession,
+        Bug::GivenTooEarly,
+        Bug::EndsWithPause,
+        Bug::AdoptsBlindly,
+    ];
     for bug in bugs {
         let found = (0..60).find_map(|seed| live(seed, Some(bug)).err());
         assert!(found.is_some(), "{bug:?} is not found");

@@ -2,7 +2,7 @@
 //! machine allows none, a task's processes are found by who started them.
 
 use rustix::process::{Pid, Signal, kill_process};
-use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ const ENDS_WITHIN: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_millis(2);
 
 /// What holds a task to its limits.
-#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Level {
     /// Version 2 of the system's control groups.
     Groups2,
@@ -52,7 +52,7 @@ impl Level {
 }
 
 /// Where the groups of a node's tasks are made.
-#[derive(Serialize, Deserialize, Debug)]
+#[derive(Debug)]
 pub struct Groups {
     level: Level,
     /// One folder, or one for each of version 1's hierarchies.
@@ -72,6 +72,8 @@ pub struct Limits {
     pub memory_max: u64,
 }
 
+/// In version 2, the group of the node's own process, beside that of its tasks.
+const SERVER: &str = "synod-server";
 /// Version 1's hierarchies that are used.
 const CONTROLLERS: [&str; 3] = ["memory", "cpu", "pids"];
 
@@ -117,7 +119,11 @@ impl Groups {
     /// clusters may have its name; nobody else has its folder.
     pub fn prepare(folder: &Path) -> Groups {
         let name = format!("synod-jobs-{:016x}", hash64(&[folder.as_os_str().as_bytes()]));
-        let own = own_folder(None);
+        // After a reload it is in a group of its own already, and systemd may start it there.
+        let own = own_folder(None).map(|own| match own.parent() {
+            Some(above) if own.ends_with(SERVER) => above.to_owned(),
+            _ => own,
+        });
         let limit2 = own.as_ref().and_then(|own| read_number(&own.join("memory.max")));
         if let Some(folder) = own.and_then(|own| version_2(&own, &name).ok()) {
             return Groups { level: Level::Groups2, folders: vec![folder], memory_limit: limit2 };
@@ -169,11 +175,11 @@ impl Groups {
     }
 
     /// Ends what an earlier process of this node has left behind, but for these tasks.
-    pub fn end_left(&self, stay: &[String]) {
+    pub fn end_left(&self, stay: &BTreeSet<String>) {
         let Some(folder) = self.folders.first() else { return };
         for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
             let task = entry.file_name();
-            if entry.path().is_dir() && !stay.iter().any(|stays| task == **stays) {
+            if entry.path().is_dir() && !stay.contains(&*task.to_string_lossy()) {
                 let folders = self.folders.iter().map(|folder| folder.join(&task)).collect();
                 Group { level: self.level, folders }.end();
             }
@@ -212,7 +218,7 @@ fn version_2(own: &Path, name: &str) -> io::Result<PathBuf> {
             // It is not for us to move others.
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        let server = own.join("synod-server");
+        let server = own.join(SERVER);
         std::fs::create_dir_all(&server)?;
         write(&server, "cgroup.procs", 0)?;
     }

@@ -1,41 +1,40 @@
 //! A task's keeper: a process of its own that starts the task, keeps what it writes, and ends
-//! it with all that it started: when it is told to, at a deadline that the agent must move on,
-//! and when the agent has ended. It is told by lines on its standard input, and tells by lines
-//! on its standard output, each a JSON value.
+//! it with all that it started: when it is told to, and at a deadline that the agent must move on.
+//!
+//! It outlives its agent, so it listens on a socket in the task's folder, where the next agent finds it.
+//! Both send lines, each a JSON value. The next agent may be of a later release: words are only added.
 
 use crate::End;
 use crate::output::{Stream, Writer};
-use rustix::process::{Pid, Signal, getpid, kill_process_group, set_child_subreaper};
+use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
-use std::process::{ExitStatus, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 use synod_client::since_boot_ms;
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
-use tokio::net::unix::pipe::Receiver;
-use tokio::process::{Child, Command};
+use synod_keeper::{NOT_RUNNABLE, NOT_THERE, Program, Reach, exit_code_of};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::process::{ChildStderr, ChildStdout};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
-use tokio::time::Instant;
 
+/// In a task's folder: where its keeper listens, how the task ended, and where it begins.
+pub(crate) const SOCKET: &str = "keeper";
+pub(crate) const LAST_WORD: &str = "ended";
+pub(crate) const WORK: &str = "work";
 /// The last of a task's standard error that its record has, bytes.
 const STDERR_MAX: usize = 4 << 10;
-/// How long a task may take to end when it is asked to, before it is killed.
-const END_WITHIN: Duration = Duration::from_secs(5);
 /// How long what a task has written is still read when it has ended.
 const DRAIN_WITHIN: Duration = Duration::from_secs(1);
 /// A sleep does not see that the machine was suspended: none is longer.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The longest line that is read, bytes: a command and its environment, escaped.
 const LINE_MAX: u64 = 4 << 20;
-/// Words that wait until they are looked at.
-const WORDS_MAX: usize = 16;
-/// Exit codes for a command that is not there, and for one that cannot be run.
-const NOT_THERE: i32 = 127;
-const NOT_RUNNABLE: i32 = 126;
 
 /// What a keeper is told.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
@@ -64,6 +63,8 @@ pub struct Order {
     pub run_s: Option<u64>,
     /// Until when it may run if nothing more is heard.
     pub until: u64,
+    /// How long it may run without an agent at most, ms.
+    pub alone_ms: u64,
     /// The signal that asks it to end, if that is not TERM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_signal: Option<i32>,
@@ -73,8 +74,10 @@ pub struct Order {
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 #[serde(rename_all = "snake_case")]
 pub enum Told {
-    /// The task has begun.
+    /// The task has begun; each agent is told so.
     Began,
+    /// Its output has a gap, for this reason.
+    Gap(String),
     /// It has ended, and all that it started.
     Ended {
         /// How.
@@ -84,14 +87,6 @@ pub enum Told {
     },
     /// Its agent did not say in time that it may go on. It has ended, and all that it started.
     Alone,
-}
-
-impl Told {
-    fn tell(&self) {
-        // Nobody reads it when the agent has ended.
-        let line = serde_json::to_string(self).unwrap_or_default();
-        let _ = io::Write::write_all(&mut io::stdout(), format!("{line}\n").as_bytes());
-    }
 }
 
 /// Becomes the command, in the groups whose entrances these are. Returns only if it cannot.
@@ -113,8 +108,8 @@ pub fn enter(entrances: &[PathBuf], command: &[String]) -> (i32, String) {
     let Some((program, arguments)) = command.split_first() else {
         return (NOT_RUNNABLE, "there is no command".into());
     };
-    let e = std::process::Command::new(program).args(arguments).exec();
-    let code = if e.kind() == io::ErrorKind::NotFound { NOT_THERE } else { NOT_RUNNABLE };
+    let e = Command::new(program).args(arguments).exec();
+    let code = exit_code_of(&e);
     let hint = match code == NOT_THERE && program.contains('/') && !program.starts_with('/') {
         true => "; a task begins in an empty folder: name the program by its whole path",
         false => "",
@@ -123,92 +118,113 @@ pub fn enter(entrances: &[PathBuf], command: &[String]) -> (i32, String) {
 }
 
 /// Runs a keeper until its task has ended. `start` is the command line that calls [`enter`], up
-/// to the entrances; `end_all` ends all that this process has started, and got from that.
-pub async fn keep(start: &[String], end_all: impl Fn()) -> Result<(), String> {
-    // What the task started and has left behind is this process's then.
-    set_child_subreaper(Some(getpid())).map_err(|e| format!("cannot look after orphans: {e}"))?;
-    let mut words = listen()?;
-    let Some(Word::Start(order)) = words.recv().await else {
-        return Err("a keeper is told by an agent what to start".into());
+/// to the entrances.
+pub async fn keep(start: &[String]) -> Result<(), String> {
+    let by_hand = |_| "a keeper is told by an agent what to start".to_owned();
+    let mut agent = Agent::on_stdin().map_err(by_hand)?;
+    let order = loop {
+        match agent.next().await {
+            Heard::Came => {}
+            Heard::Word(Word::Start(order)) => break order,
+            // Its agent has ended before it said anything.
+            Heard::Word(_) | Heard::Left => return Ok(()),
+        }
     };
-    match run(start, &order, &mut words, &end_all).await {
-        Ok(told) => told,
-        Err(error) => Told::Ended { end: End::NotStarted { error }, stderr: String::new() },
-    }
-    .tell();
+    let told = run(start, &order, &mut agent).await.unwrap_or_else(|e| Told::Ended {
+        end: End::NotStarted { error: e.to_string() },
+        stderr: String::new(),
+    });
+    // The agent may be away, or the disk full.
+    let _ = std::fs::write(order.folder.join(LAST_WORD), line_of(&told));
+    agent.tell(&told).await;
     Ok(())
 }
 
-/// What comes on the standard input; its end is the agent's.
-fn listen() -> Result<mpsc::Receiver<Word>, String> {
-    let stdin = io::stdin().as_fd().try_clone_to_owned().and_then(Receiver::from_owned_fd);
-    let mut lines = BufReader::new(stdin.map_err(|e| format!("a keeper is told by a pipe: {e}"))?);
-    let (tell, told) = mpsc::channel(WORDS_MAX);
-    tokio::spawn(async move {
-        loop {
-            let mut line = Vec::new();
-            let read = (&mut lines).take(LINE_MAX).read_until(b'\n', &mut line).await;
-            let Some(word) = read.ok().and_then(|_| serde_json::from_slice(&line).ok()) else {
-                return;
-            };
-            if tell.send(word).await.is_err() {
-                return;
-            }
-        }
-    });
-    Ok(told)
+fn line_of(told: &Told) -> String {
+    serde_json::to_string(told).unwrap_or_default() + "\n"
 }
 
-async fn run(
-    start: &[String],
-    order: &Order,
-    words: &mut mpsc::Receiver<Word>,
-    end_all: &impl Fn(),
-) -> Result<Told, String> {
+/// The agent that has connected last.
+struct Agent {
+    listener: UnixListener,
+    stream: Option<BufReader<UnixStream>>,
+    /// The beginning of a line.
+    line: Vec<u8>,
+}
+
+enum Heard {
+    Came,
+    Word(Word),
+    Left,
+}
+
+impl Agent {
+    /// The standard input is the socket.
+    fn on_stdin() -> io::Result<Agent> {
+        let socket = io::stdin().as_fd().try_clone_to_owned()?;
+        let listener = std::os::unix::net::UnixListener::from(socket);
+        listener.local_addr()?;
+        listener.set_nonblocking(true)?;
+        Ok(Agent { listener: UnixListener::from_std(listener)?, stream: None, line: Vec::new() })
+    }
+
+    /// Nothing is lost if nobody waits for the answer.
+    async fn next(&mut self) -> Heard {
+        // A node has one agent at a time: the next one is heard when this one has left.
+        while let Some(stream) = &mut self.stream {
+            let read = stream.take(LINE_MAX).read_until(b'\n', &mut self.line).await;
+            let line = std::mem::take(&mut self.line);
+            if read.is_err() || !line.ends_with(b"\n") {
+                self.stream = None;
+                return Heard::Left;
+            }
+            if let Ok(word) = serde_json::from_slice(&line) {
+                return Heard::Word(word);
+            }
+        }
+        loop {
+            match self.listener.accept().await {
+                Ok((stream, _)) => {
+                    self.stream = Some(BufReader::new(stream));
+                    return Heard::Came;
+                }
+                Err(_) => tokio::time::sleep(LOOK_EVERY).await,
+            }
+        }
+    }
+
+    async fn tell(&mut self, told: &Told) {
+        if let Some(stream) = &mut self.stream {
+            let _ = stream.write_all(line_of(told).as_bytes()).await;
+        }
+    }
+}
+
+async fn run(start: &[String], order: &Order, agent: &mut Agent) -> io::Result<Told> {
     if order.until <= since_boot_ms() {
         return Ok(Told::Alone);
     }
-    let work = order.folder.join("work");
-    std::fs::create_dir_all(&work).map_err(|e| format!("{}: {e}", work.display()))?;
+    let work = order.folder.join(WORK);
+    std::fs::create_dir_all(&work)
+        .map_err(|e| io::Error::other(format!("{}: {e}", work.display())))?;
     let mut command = Command::new("/proc/self/exe");
     command.args(start).args(&order.entrances).arg("--").args(&order.command);
-    command.env_clear().envs(&order.env).current_dir(&work).process_group(0);
+    command.env_clear().envs(&order.env).current_dir(&work);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().map_err(|e| e.to_string())?;
-    let group = child.id().and_then(|id| Pid::from_raw(id as i32));
-    let stdout = Writer::new(&order.folder, Stream::Stdout);
-    let stderr = Writer::new(&order.folder, Stream::Stderr);
-    let (stdout_pipe, stderr_pipe) = (child.stdout.take(), child.stderr.take());
-    let copied = tokio::spawn(async {
-        tokio::join!(copy(stdout_pipe, stdout), copy(stderr_pipe, stderr)).1
-    });
-    Told::Began.tell();
-    let over = async {
-        match order.run_s {
-            Some(seconds) => tokio::time::sleep(Duration::from_secs(seconds)).await,
-            None => std::future::pending().await,
-        }
-    };
-    let ended = wait(&mut child, group, order, words, over).await;
-    let status = match ended {
-        Ok(status) => Some(status),
-        Err(Stop::Over) => None,
-        // Nobody is there to be told, or to give it more time.
-        Err(Stop::Alone) => {
-            end_all();
-            let _ = child.wait().await;
-            return Ok(Told::Alone);
-        }
-    };
-    end_all();
-    let _ = child.wait().await;
+    let mut program = Program::start(&mut command, Reach::All)?;
+    let (gap, gaps) = mpsc::channel(1);
+    let stdout = program.stdout.take().map(ChildStdout::from_std).transpose()?;
+    let stdout = copy(stdout, Writer::new(&order.folder, Stream::Stdout), gap.clone());
+    let stderr = program.stderr.take().map(ChildStderr::from_std).transpose()?;
+    let stderr = copy(stderr, Writer::new(&order.folder, Stream::Stderr), gap);
+    let copied = tokio::spawn(async { tokio::join!(stdout, stderr).1 });
+    agent.tell(&Told::Began).await;
+    let end = wait(&program, order, agent, gaps).await;
+    program.kill();
+    let _ = program.ended().await;
+    let Some(end) = end? else { return Ok(Told::Alone) };
     let tail = tokio::time::timeout(DRAIN_WITHIN, copied).await;
-    let stderr = tail.ok().and_then(Result::ok).unwrap_or_default();
-    let end = match (status, order.run_s) {
-        (None, limit_s) => End::TimeOver { limit_s: limit_s.unwrap_or(0) },
-        (Some(status), _) => end_of(status),
-    };
-    Ok(Told::Ended { end, stderr })
+    Ok(Told::Ended { end, stderr: tail.ok().and_then(Result::ok).unwrap_or_default() })
 }
 
 fn end_of(status: ExitStatus) -> End {
@@ -218,87 +234,67 @@ fn end_of(status: ExitStatus) -> End {
     }
 }
 
-/// Why a task is killed.
-enum Stop {
-    /// Its time is over.
-    Over,
-    /// It must not run on without its agent.
-    Alone,
-}
-
-/// Until the task has ended, or must.
+/// Until the task has ended; `None`: it may not run any longer.
 async fn wait(
-    child: &mut Child,
-    group: Option<Pid>,
+    program: &Program,
     order: &Order,
-    words: &mut mpsc::Receiver<Word>,
-    over: impl Future<Output = ()>,
-) -> Result<ExitStatus, Stop> {
+    agent: &mut Agent,
+    mut gaps: mpsc::Receiver<String>,
+) -> io::Result<Option<End>> {
+    let over = tokio::time::sleep(order.run_s.map_or(Duration::MAX, Duration::from_secs));
     tokio::pin!(over);
-    let (mut kill_at, mut asked, mut late, mut until) = (None, false, false, order.until);
+    let mut terminate = signal(SignalKind::terminate())?;
     let stop = order.stop_signal.and_then(Signal::from_named_raw).unwrap_or(Signal::TERM);
-    // Once: many programs take a second one for "at once".
-    let mut leave = || {
-        if !std::mem::replace(&mut asked, true) {
-            ask(group, stop);
-            return Some(Instant::now() + END_WITHIN);
-        }
-        None
-    };
+    let (mut until, mut late, mut terminated) = (order.until, None, false);
     loop {
         let left = Duration::from_millis(until.saturating_sub(since_boot_ms()));
         tokio::select! {
             biased;
-            status = child.wait() => return match status {
-                Ok(_) if late => Err(Stop::Over),
-                status => status.map_err(|_| Stop::Alone),
-            },
-            word = words.recv() => match word {
-                Some(Word::Until(later)) => until = later,
-                Some(Word::Leave) => kill_at = leave().or(kill_at),
-                Some(Word::Start(_)) | None => return Err(Stop::Alone),
-            },
-            () = &mut over, if !late => {
-                late = true;
-                kill_at = leave().or(kill_at);
+            status = program.ended() => {
+                // It has not ended by itself then, and runs again.
+                return Ok(Some(late.unwrap_or(end_of(status?))).filter(|_| !terminated));
             }
-            () = at(kill_at) => {
-                ask(group, Signal::KILL);
-                kill_at = None;
+            heard = agent.next() => match heard {
+                Heard::Came => agent.tell(&Told::Began).await,
+                Heard::Word(Word::Until(0)) => return Ok(None),
+                Heard::Word(Word::Until(later)) => until = later,
+                Heard::Word(Word::Leave) => program.leave(stop),
+                Heard::Word(Word::Start(_)) => {}
+                Heard::Left => until = until.min(since_boot_ms().saturating_add(order.alone_ms)),
+            },
+            Some(why) = gaps.recv() => agent.tell(&Told::Gap(why)).await,
+            _ = terminate.recv() => {
+                terminated = true;
+                program.leave(stop);
+            }
+            () = &mut over, if late.is_none() => {
+                late = Some(End::TimeOver { limit_s: order.run_s.unwrap_or(0) });
+                program.leave(stop);
             }
             () = tokio::time::sleep(left.min(LOOK_EVERY)) => {
-                if until <= since_boot_ms() {
-                    return Err(Stop::Alone);
+                // No agent finds it when its node's data are removed.
+                let is_lost = agent.stream.is_none() && !order.folder.join(SOCKET).exists();
+                if is_lost || until <= since_boot_ms() {
+                    return Ok(None);
                 }
             }
         }
     }
 }
 
-/// Returns at that time; never, if there is none.
-async fn at(time: Option<Instant>) {
-    match time {
-        Some(time) => tokio::time::sleep_until(time).await,
-        None => std::future::pending().await,
-    }
-}
-
-fn ask(group: Option<Pid>, signal: Signal) {
-    // What is stopped would not hear of it.
-    for signal in [signal, Signal::CONT] {
-        let _ = group.map(|group| kill_process_group(group, signal));
-    }
-}
-
 /// Keeps all that comes; gives the last of it.
-async fn copy(pipe: Option<impl AsyncRead + Unpin>, mut writer: Writer) -> String {
+async fn copy(
+    pipe: Option<impl AsyncRead + Unpin>,
+    mut writer: Writer,
+    gap: mpsc::Sender<String>,
+) -> String {
     let Some(mut pipe) = pipe else { return String::new() };
     let (mut bytes, mut tail) = (vec![0; 64 << 10], VecDeque::new());
     let mut failed = false;
     while let Ok(count @ 1..) = pipe.read(&mut bytes).await {
         // The task goes on with a full disk, and its output has a gap.
         if let (Err(e), false) = (writer.write(&bytes[..count]), failed) {
-            eprintln!("synod: a task's output is not kept: {e}");
+            let _ = gap.try_send(e.to_string());
             failed = true;
         }
         tail.extend(&bytes[..count]);

@@ -1,129 +1,119 @@
-//! What a node's program leaves to the next one of the same process (`exec`), so that tasks run on while Synod
-//! is updated: its session, its groups, and its tasks with their keepers.
+//! Tasks that an earlier agent of this node has left: it was reloaded, stopped or killed. Each task's folder
+//! says what runs there, and the next agent binds the task's grant to its own session.
+//!
+//! **Invariants**
+//! - The folder says so before the task begins, and until its end is written to the cluster.
+//! - A grant is moved only if it is still there, so no other place was given to its task meanwhile.
 
-use crate::groups::Groups;
-use crate::keeping::LeftKeeper;
-use crate::serve::LeftInstance;
-use crate::work::Known;
-use crate::{Grant, Job, TaskRecord};
+use crate::keeper::{LAST_WORD, SOCKET, WORK};
+use crate::keeping::Keeper;
+use crate::keys::{self, Key};
+use crate::work::run_name;
+use crate::{Grant, Job};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::sync::Arc;
 use std::{fs, io};
+use synod_client::{Change, Client, Condition, Entry, Error};
 
-/// The file with it, among the folders of tasks.
-const FILE: &str = "left";
+/// The file in a task's folder that says what runs there.
+const FILE: &str = "run";
+/// Grants that are moved in one transaction: a server takes 128 conditions.
+const MOVES_MAX: usize = 100;
 
-/// See the file's header.
+/// What runs in a folder. Later releases read it.
 #[derive(Serialize, Deserialize, Debug)]
-pub struct Left {
-    /// The session's number, and its acquisitions of locks.
-    pub(crate) session: (i64, u64),
-    #[serde(with = "groups")]
-    pub(crate) groups: Arc<Groups>,
-    pub(crate) tasks: Vec<LeftTask>,
-}
-
-mod groups {
-    use super::*;
-    use serde::{Deserializer, Serializer};
-
-    pub fn serialize<S: Serializer>(groups: &Arc<Groups>, to: S) -> Result<S::Ok, S::Error> {
-        (**groups).serialize(to)
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Arc<Groups>, D::Error> {
-        Groups::deserialize(from).map(Arc::new)
-    }
-}
-
-/// A task that runs on.
-#[derive(Serialize, Deserialize, Debug)]
-pub(crate) struct LeftTask {
-    pub name: String,
+pub(crate) struct Begun {
+    pub job: Job,
     pub task: u32,
     pub token: i64,
     pub grant: Grant,
-    pub job: Job,
-    pub before: Option<TaskRecord>,
-    pub keeper: LeftKeeper,
-    pub began_ms: Option<u64>,
-    pub health: Known,
-    pub instance: Option<LeftInstance>,
+    /// Its keeper's process.
+    pub keeper: i32,
 }
 
-#[derive(Serialize)]
-struct Written<'a> {
-    #[serde(flatten)]
-    by: Writer,
-    #[serde(flatten)]
-    left: &'a Left,
-}
-
-#[derive(Serialize, Deserialize)]
-struct Writer {
-    process: String,
-}
-
-/// This process's number and its start, which stay as they are when it goes on with another program.
-fn process() -> io::Result<String> {
-    let stat = fs::read_to_string("/proc/self/stat")?;
-    // The name in between may have spaces.
-    let start = stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().nth(19));
-    let start = start.ok_or(io::ErrorKind::InvalidData)?;
-    Ok(format!("{} {start}", std::process::id()))
-}
-
-impl Left {
-    /// Writes it, for [`Left::take`].
+impl Begun {
     pub fn save(&self, folder: &Path) -> io::Result<()> {
-        let text = serde_json::to_vec(&Written { by: Writer { process: process()? }, left: self })?;
         let mut options = fs::File::options();
+        // It has the task's variables.
         let options = options.write(true).create(true).truncate(true).mode(0o600);
-        io::Write::write_all(&mut options.open(folder.join(FILE))?, &text)
-    }
-
-    /// What this process's program before this one has left, if there was one.
-    pub fn take(folder: &Path) -> io::Result<Option<Left>> {
-        let path = folder.join(FILE);
-        let text = match fs::read(&path) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-            text => text?,
-        };
-        fs::remove_file(&path)?;
-        if serde_json::from_slice::<Writer>(&text)?.process != process()? {
-            // It did not go on.
-            return Ok(None);
-        }
-        Ok(Some(serde_json::from_slice(&text)?))
-    }
-
-    /// How many tasks run on.
-    pub fn tasks(&self) -> usize {
-        self.tasks.len()
+        io::Write::write_all(&mut options.open(folder.join(FILE))?, &serde_json::to_vec(self)?)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Removes all from a task's folder but its output.
+pub(crate) fn forget(folder: &Path) {
+    let _ = fs::remove_dir_all(folder.join(WORK));
+    for file in [SOCKET, LAST_WORD, FILE] {
+        let _ = fs::remove_file(folder.join(file));
+    }
+}
 
-    #[test]
-    fn only_the_same_process_goes_on() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let groups = Arc::new(Groups::prepare(folder.path()));
-        let left = Left { session: (7, 2), groups, tasks: Vec::new() };
-        left.save(folder.path()).expect("written");
-        let taken = Left::take(folder.path()).expect("read").expect("this process has left it");
-        assert_eq!(taken.session, (7, 2));
-        assert!(Left::take(folder.path()).expect("read").is_none());
-        left.save(folder.path()).expect("written");
-        let path = folder.path().join(FILE);
-        let own = fs::read_to_string(&path).expect("read");
-        let other = own.replace(&process().expect("a process"), "1 1");
-        assert_ne!(own, other);
-        fs::write(&path, other).expect("written");
-        assert!(Left::take(folder.path()).expect("read").is_none());
+/// Tasks with their keepers, by the names of their runs.
+pub(crate) type Left = BTreeMap<String, (Begun, Keeper)>;
+
+/// The tasks in a node's folder that run, or whose end nobody has heard of.
+pub(crate) fn find(folder: &Path) -> Left {
+    let mut left = Left::new();
+    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        let folder = entry.path();
+        let Ok(text) = fs::read(folder.join(FILE)) else { continue };
+        let begun = serde_json::from_slice::<Begun>(&text).ok();
+        match begun.and_then(|begun| Some((Keeper::find(&folder, begun.keeper)?, begun))) {
+            Some((keeper, begun)) => {
+                left.insert(run_name(&begun.job.name, begun.task, begun.token), (begun, keeper));
+            }
+            // It is lost with its grant's session.
+            None => forget(&folder),
+        }
+    }
+    left
+}
+
+/// The grants of these runs among the keys: by run, key and entry.
+pub(crate) fn grants_of<'a>(
+    entries: &'a BTreeMap<Bytes, Entry>,
+    node: &'a str,
+    runs: &'a BTreeSet<String>,
+) -> impl Iterator<Item = (String, String, &'a Entry)> {
+    entries.iter().filter_map(move |(key, entry)| {
+        let Key::Grant(at, job, task) = keys::parse(key)? else { return None };
+        let run = run_name(&job, task, entry.created);
+        (at == node && runs.contains(&run)).then(|| (run, keys::grant(node, &job, task), entry))
+    })
+}
+
+/// Binds a grant to another session. Its token stays the same.
+pub(crate) fn moved(key: String, grant: &Entry, session: i64) -> (Condition, Change) {
+    let same = Condition::Modified(key.clone(), grant.modified);
+    (same, Change::Put(key, grant.value.clone(), session))
+}
+
+/// Binds the grants of these runs to a session. Gives those that still have one, each with the session that
+/// it had.
+pub(crate) async fn take_over(
+    client: &Client,
+    node: &str,
+    runs: &BTreeSet<String>,
+    session: i64,
+) -> Result<BTreeMap<String, i64>, Error> {
+    let mut before = BTreeMap::new();
+    if runs.is_empty() {
+        return Ok(before);
+    }
+    loop {
+        let (_, entries) = client.read_all(&keys::grants(node)).await?;
+        let (mut granted, mut moves) = (BTreeMap::new(), Vec::new());
+        for (run, key, grant) in grants_of(&entries, node, runs) {
+            granted.insert(run.clone(), *before.entry(run).or_insert(grant.session));
+            moves.extend((grant.session != session).then(|| moved(key, grant, session)));
+        }
+        if moves.is_empty() {
+            return Ok(granted);
+        }
+        let (conditions, changes) = moves.into_iter().take(MOVES_MAX).unzip();
+        client.write_if(conditions, changes, None).await?;
     }
 }

@@ -7,7 +7,9 @@
 //! **Invariants**
 //! - A grant ends with its agent's session, and the work ends before that: its keeper, a
 //!   process of its own, kills it at the session's deadline, whatever becomes of the agent. So
-//!   a task that has lost its grant can have another one, and never runs twice at once.
+//!   a task that has lost its grant can have another one, and never runs twice at once. Only
+//!   the instances of a service go on without a grant, unless it runs `once`.
+//! - Keepers outlive their agent, and the next one takes over the grants that are still there.
 //! - Grants are written in one transaction with the office's sequencer, and only if each offer
 //!   and each task is as the scheduler knew it.
 //! - What a task became is written in one transaction that takes its grant away: room is free
@@ -56,7 +58,6 @@ pub use detail::{Detail, Ended, TaskDetail};
 pub use drain::Drain;
 pub use event::Event;
 pub use job::{Job, Like, More, Port, TASKS_MAX, TOGETHER_MAX};
-pub use left::Left;
 pub use machine_settings::MachineSettings;
 pub use measure::Measure;
 pub use node::{NodeSettings, Stop, run_node};

@@ -3,24 +3,28 @@
 use crate::agent::Agent;
 use crate::contain::Containers;
 use crate::groups::{Groups, Level};
-use crate::left::Left;
-use crate::work::{Shared, run_name};
-use crate::{MachineSettings, machine, scheduler};
+use crate::keeper::Word;
+use crate::work::{Shared, Stays};
+use crate::{MachineSettings, Offer, left, machine, scheduler, serve};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
-use synod_client::{Access, Client, Error, LeftSession, Session, SessionOptions};
+use synod_client::{Access, Client, Error, Session, SessionOptions};
 use synod_schedule::IMAGES;
+use tokio::task::JoinSet;
 
 /// How long the servers keep a node's session, and with it the places of its tasks, without a
 /// sign of life. Jobs have ended before that, and then run elsewhere; programs that stay up go on.
 const TTL: Duration = Duration::from_secs(6);
+/// How long the places of tasks wait for the next agent after an orderly stop.
+const AWAY: Duration = Duration::from_secs(15);
 /// Pause after a session could not be opened.
 const AFTER_FAILURE: Duration = Duration::from_millis(500);
 /// So many failures in a row are told of.
-const FAILURES_TOLD: u32 = 6;
-/// How long a node that ends may take to give its places back.
-const CLOSE_WITHIN: Duration = Duration::from_secs(1);
+const FAILURES_TOLD: u64 = 6;
+/// How long a node that ends may take to give its places back, or to leave them to the next agent.
+const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 
 /// What a node's part in jobs needs to know.
 #[derive(Clone, Debug)]
@@ -37,6 +41,8 @@ pub struct NodeSettings {
     pub folder: PathBuf,
     /// The arguments by which this program becomes a keeper ([`crate::keeper::keep`]).
     pub keeper: Vec<String>,
+    /// How long tasks may run without an agent at most, so that the next one finds them.
+    pub alone: Duration,
     /// What it offers, as far as that is not to be found out.
     pub said: MachineSettings,
 }
@@ -46,97 +52,112 @@ pub struct NodeSettings {
 pub enum Stop {
     /// It ends, with all its work.
     Ends,
-    /// This process goes on with another program, and its tasks run on.
+    /// It may come back: services that need no session run on, and all other tasks end.
+    Restarts,
+    /// This process goes on with another program, and all its tasks run on.
     GoesOn,
 }
 
-/// Places jobs, when it is this node's turn, and runs its own, until `stop` returns. Then all
-/// its work has ended, but for what is left to the next program. It goes on with what the last one has left.
+/// Places jobs, when it is this node's turn, and runs its own, until `stop` returns. It goes on with
+/// the tasks that an earlier agent has left, so no other one may have the same folder.
 pub async fn run_node(
     settings: NodeSettings,
-    left: Option<Left>,
     stop: impl Future<Output = Stop>,
-) -> Result<Option<Left>, Error> {
+) -> Result<(), Error> {
     let client = Client::connect_as(&settings.endpoints, &settings.access).await?;
-    let (mut before, mut tasks, groups) = match left {
-        Some(Left { session: (id, acquisitions), groups, tasks }) => {
-            (Some(LeftSession { id, acquisitions }), tasks, groups)
-        }
-        None => (None, Vec::new(), Arc::new(Groups::prepare(&settings.folder))),
-    };
-    let names = tasks.iter().map(|left| run_name(&left.name, left.task, left.token));
-    groups.end_left(&names.collect::<Vec<_>>());
+    let mut tasks = left::find(&settings.folder);
+    let mut runs: BTreeSet<String> = tasks.keys().cloned().collect();
+    let groups = Arc::new(Groups::prepare(&settings.folder));
+    groups.end_left(&runs);
     tell_limits(groups.level());
     tokio::pin!(stop);
-    let NodeSettings { name, address, folder, said, .. } = &settings;
-    let found = async {
-        let containers = Containers::find(folder, &groups);
-        tokio::join!(machine::offer(name, address, &groups, folder, said), containers)
-    };
-    let (mut offer, containers) = tokio::select! {
-        found = found => found,
-        _ = &mut stop => return Ok(None),
-    };
-    match &containers {
-        Ok(_) => offer.attributes.extend([(IMAGES.0.into(), IMAGES.1.into())]),
-        Err(why) => tracing::info!(error = why, "no container images run here"),
-    }
-    let containers = containers.ok();
-    let mut failures = 0_u32;
-    loop {
-        let opened = tokio::select! {
-            opened = open(&client, name, before) => opened,
-            _ = &mut stop => return Ok(None),
+    let mut machine = None;
+    let stopped = loop {
+        let begun = async {
+            let found = match machine.take() {
+                Some(found) => found,
+                None => look_around(&settings, &groups, &runs).await,
+            };
+            (found, begin(&client, &settings.name, &runs).await)
         };
-        let session = match opened {
-            Ok(session) => {
-                (failures, before) = (0, None);
-                Arc::new(session)
-            }
-            Err(Error::SessionOver) => {
-                before = None;
-                continue;
-            }
-            Err(e) => {
-                failures += 1;
-                match failures == FAILURES_TOLD {
-                    true => {
-                        tracing::warn!(error = %e, "no session for jobs yet: this node takes none")
-                    }
-                    false => tracing::debug!(error = %e, "no session for jobs yet"),
-                }
-                tokio::time::sleep(AFTER_FAILURE).await;
-                continue;
-            }
+        let ((offer, containers), (session, granted)) = tokio::select! {
+            begun = begun => begun,
+            stop = &mut stop => break stop,
         };
+        (machine, runs) = (Some((offer.clone(), containers.clone())), BTreeSet::new());
+        let session = Arc::new(session);
         let shared = Arc::new(Shared {
             settings: settings.clone(),
             client: client.clone(),
             session: session.clone(),
             groups: groups.clone(),
-            offer: Mutex::new(offer.clone()),
-            containers: containers.clone(),
+            offer: Mutex::new(offer),
+            containers,
             closing: OnceLock::new(),
         });
-        let mut agent = Agent::new(shared, std::mem::take(&mut tasks));
+        let mut agent =
+            Agent::new(shared, std::mem::take(&mut tasks), |run| granted.contains_key(run));
+        for earlier in granted.into_values().collect::<BTreeSet<_>>() {
+            tokio::spawn(close_earlier(client.clone(), earlier));
+        }
         let stopped = tokio::select! {
             () = agent.run() => None,
             () = scheduler::run(&client, &session, &settings) => None,
             stop = &mut stop => Some(stop),
         };
-        let tasks = agent.end(stopped.unwrap_or(Stop::Ends)).await;
+        let stay = agent.end(stopped.unwrap_or(Stop::Ends)).await;
         if let Some(session) = Arc::into_inner(session) {
-            if stopped == Some(Stop::GoesOn) {
-                let LeftSession { id, acquisitions } = session.leave();
-                return Ok(Some(Left { session: (id, acquisitions), groups, tasks }));
+            let left = leave(&client, &settings.name, session, stay);
+            if !matches!(tokio::time::timeout(CLOSE_WITHIN, left).await, Ok(Ok(()))) {
+                tracing::debug!("the session for jobs ends by itself");
             }
-            // All work has ended: others can have its places.
-            close(session).await;
         }
-        if stopped.is_some() {
-            return Ok(None);
+        if let Some(stopped) = stopped {
+            break stopped;
         }
         tracing::warn!(node = settings.name, "the session for jobs is over, and a new one begins");
+    };
+    // Those that no agent has come to look after.
+    for (_, keeper) in tasks.values_mut().filter(|_| stopped == Stop::Ends) {
+        keeper.tell(&Word::Leave).await;
+    }
+    Ok(())
+}
+
+/// What the machine offers, and what it runs images by.
+async fn look_around(
+    settings: &NodeSettings,
+    groups: &Groups,
+    runs: &BTreeSet<String>,
+) -> (Offer, Option<Containers>) {
+    let NodeSettings { name, address, folder, said, .. } = settings;
+    let offer = machine::offer(name, address, groups, folder, said);
+    let (mut offer, containers) = tokio::join!(offer, Containers::find(folder, groups, runs));
+    match &containers {
+        Ok(_) => offer.attributes.extend([(IMAGES.0.into(), IMAGES.1.into())]),
+        Err(why) => tracing::info!(error = why, "no container images run here"),
+    }
+    (offer, containers.ok())
+}
+
+/// Tries until the node has a session with the grants of these runs ([`left::take_over`]).
+async fn begin(
+    client: &Client,
+    node: &str,
+    runs: &BTreeSet<String>,
+) -> (Session, BTreeMap<String, i64>) {
+    let mut failures = 0_u64;
+    loop {
+        let e = match open(client, node, runs, TTL).await {
+            Ok(opened) => return opened,
+            Err(e) => e,
+        };
+        failures += 1;
+        match failures == FAILURES_TOLD {
+            true => tracing::warn!(error = %e, "no session for jobs yet: this node takes none"),
+            false => tracing::debug!(error = %e, "no session for jobs yet"),
+        }
+        tokio::time::sleep(AFTER_FAILURE).await;
     }
 }
 
@@ -153,23 +174,39 @@ fn tell_limits(level: Level) {
     }
 }
 
-/// The session by which a node takes part: a new one, or the one before.
-async fn open(client: &Client, node: &str, left: Option<LeftSession>) -> Result<Session, Error> {
-    let options = SessionOptions {
-        name: format!("jobs at {node}"),
-        ttl: TTL,
-        // Without a quorum the servers keep it for as long as that lasts.
-        grace: Duration::MAX,
-        ..SessionOptions::default()
-    };
-    match left {
-        Some(left) => client.resume_session(left, options).await,
-        None => client.open_session(options).await,
-    }
+/// A new session, which takes over the grants of these runs.
+async fn open(
+    client: &Client,
+    node: &str,
+    runs: &BTreeSet<String>,
+    ttl: Duration,
+) -> Result<(Session, BTreeMap<String, i64>), Error> {
+    // Without a quorum the servers keep it for as long as that lasts.
+    let grace = Duration::MAX;
+    let options =
+        SessionOptions { ttl, grace, ..SessionOptions::named(&format!("jobs at {node}")) };
+    let session = client.open_session(options).await?;
+    let granted = left::take_over(client, node, runs, session.id()).await?;
+    Ok((session, granted))
 }
 
-async fn close(session: Session) {
-    if tokio::time::timeout(CLOSE_WITHIN, session.close()).await.is_err() {
-        tracing::debug!("the session for jobs ends by itself");
+/// The session of an agent that was killed may hold the office, and grants of tasks that never began.
+async fn close_earlier(client: Client, session: i64) -> Result<(), Error> {
+    serve::resume(&client, session, SessionOptions::default()).await?.close().await
+}
+
+/// Gives back the node's offer, the office and all grants. Those of the tasks that stay wait for the next
+/// agent in a session that nobody renews.
+async fn leave(client: &Client, node: &str, own: Session, stay: Vec<Stays>) -> Result<(), Error> {
+    if !stay.is_empty() {
+        let runs = stay.iter().map(|stays| stays.run.clone()).collect();
+        open(client, node, &runs, AWAY).await?;
     }
+    // Registrations last from their last renewal.
+    let mut renewals = JoinSet::new();
+    for id in stay.iter().filter_map(|stays| Some(stays.registered.as_ref()?.id())) {
+        let client = client.clone();
+        renewals.spawn(async move { serve::resume(&client, id, SessionOptions::default()).await });
+    }
+    tokio::join!(own.close(), renewals.join_all()).0
 }

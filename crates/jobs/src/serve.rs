@@ -1,7 +1,6 @@
 //! A task as an instance of a service: registered by its node's agent while it runs, and checked. It
 //! leaves the registry before it is asked to end, and has time for the requests that it has.
 
-use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
 use synod_agent::check::{Check, CheckFlags, Passed};
 use synod_client::{
@@ -35,6 +34,8 @@ const ESTABLISHED: &str = "01";
 pub(crate) struct Plan {
     pub service: String,
     pub instance: String,
+    /// The version of its service that it runs.
+    pub version: u64,
     /// Where it listens.
     pub host: String,
     pub port: u16,
@@ -66,7 +67,7 @@ pub(crate) struct Instance {
     /// It was well once, so somebody may wait for an answer.
     served: bool,
     stop: watch::Sender<Stop>,
-    agent: JoinHandle<Option<LeftInstance>>,
+    agent: JoinHandle<Option<Session>>,
 }
 
 /// What an instance's agent is told.
@@ -81,35 +82,28 @@ enum Stop {
     Stays,
 }
 
-/// An instance that stays in the registry without its agent, for a moment.
-#[derive(Serialize, Deserialize, Debug)]
-pub(crate) struct LeftInstance {
-    session: i64,
-    record: InstanceRecord,
-}
-
 impl Instance {
-    /// Registers it, or goes on with it, and goes on doing so whatever becomes of its sessions.
-    pub fn begin(client: Client, plan: Plan, left: Option<LeftInstance>) -> Instance {
+    /// Registers it, and goes on doing so whatever becomes of its sessions. `served`: it was well under an
+    /// earlier agent, whose registration may still be there.
+    pub fn begin(client: Client, plan: Plan, served: bool) -> Instance {
         let (port, at) = (plan.port, format!("{}:{}", plan.host, plan.port));
         let check = match &plan.path {
             Some(path) => Check::Http { authority: at.clone(), path: path.clone() },
             None => Check::Tcp(at.clone()),
         };
         let checks = CheckFlags::usual(vec![check]);
-        let served = left.as_ref().is_some_and(|left| left.record.active);
-        let (session, record) = left.map(|left| (left.session, left.record)).unzip();
-        let new = || InstanceRecord { mode: ServiceMode::ActiveActive, ..Default::default() };
-        let record = InstanceRecord { address: at, ..record.unwrap_or_else(new) };
+        let (mode, version) = (ServiceMode::ActiveActive, plan.version.to_string());
+        let record = InstanceRecord { address: at, mode, version, ..Default::default() };
         let (tell, health) = watch::channel(None);
         let (stop, stopped) = watch::channel(Stop::No);
         let (results, checked) = (checks.run(None, None), checks.health());
-        let agent = Agent { client, plan, session, record, results, checked, tell, stopped };
+        let agent =
+            Agent { client, plan, resumes: served, record, results, checked, tell, stopped };
         Instance { port, health, served, stop, agent: tokio::spawn(agent.run()) }
     }
 
-    /// Leaves it as it is, for another agent.
-    pub async fn stay(self) -> Option<LeftInstance> {
+    /// Leaves it as it is, for another agent. Gives its session, which is renewed until it is dropped.
+    pub async fn stay(self) -> Option<Session> {
         let _ = self.stop.send(Stop::Stays);
         self.agent.await.ok().flatten()
     }
@@ -160,12 +154,25 @@ fn connections(list: &str, port: u16) -> usize {
     list.lines().skip(1).filter(of_port).count()
 }
 
+fn options(name: &str) -> SessionOptions {
+    SessionOptions { ttl: TTL, grace: Duration::MAX, ..SessionOptions::named(name) }
+}
+
+/// Renews a session that holds no locks, and goes on doing so.
+pub(crate) async fn resume(
+    client: &Client,
+    id: i64,
+    options: SessionOptions,
+) -> Result<Session, Error> {
+    client.resume_session(LeftSession { id, acquisitions: 0 }, options).await
+}
+
 /// What keeps an instance registered.
 struct Agent {
     client: Client,
     plan: Plan,
-    /// The session that it goes on with.
-    session: Option<i64>,
+    /// It has yet to look for the registration of an earlier agent.
+    resumes: bool,
     record: InstanceRecord,
     results: mpsc::Receiver<Result<Passed, String>>,
     checked: Health,
@@ -174,21 +181,28 @@ struct Agent {
 }
 
 impl Agent {
-    async fn open(&mut self, options: SessionOptions) -> Result<Session, Error> {
-        if let Some(id) = self.session {
-            let left = LeftSession { id, acquisitions: 0 };
-            let resumed = self.client.resume_session(left, options.clone()).await;
-            if !matches!(resumed, Err(Error::Unavailable(_))) {
-                self.session = None;
+    async fn open(&mut self) -> Result<Session, Error> {
+        let Plan { service, instance, .. } = &self.plan;
+        let options = options(&format!("{service}/{instance}"));
+        if self.resumes {
+            let all = self.client.instances(Some(service)).await?.into_iter();
+            let mut own = all.filter(|known| known.record.address == self.record.address);
+            if let Some(own) = own.find(|known| known.instance == *instance) {
+                match resume(&self.client, own.session, options.clone()).await {
+                    Ok(session) => {
+                        (self.resumes, self.record) = (false, own.record);
+                        return Ok(session);
+                    }
+                    Err(e @ Error::Unavailable(_)) => return Err(e),
+                    Err(_) => {}
+                }
             }
-            if !matches!(resumed, Err(Error::SessionOver)) {
-                return resumed;
-            }
+            self.resumes = false;
         }
         self.client.open_session(options).await
     }
 
-    async fn run(mut self) -> Option<LeftInstance> {
+    async fn run(mut self) -> Option<Session> {
         let mut stopped = self.stopped.clone();
         let stop = async move {
             let ends = |stop: &Stop| matches!(stop, Stop::Leaves | Stop::Stays);
@@ -197,11 +211,8 @@ impl Agent {
         };
         let mut stop = std::pin::pin!(stop);
         loop {
-            let name = format!("{}/{}", self.plan.service, self.plan.instance);
-            let options =
-                SessionOptions { ttl: TTL, grace: Duration::MAX, ..SessionOptions::named(&name) };
             let opened = tokio::select! {
-                opened = self.open(options) => opened,
+                opened = self.open() => opened,
                 _ = &mut stop => return None,
             };
             let Ok(session) = opened else {
@@ -213,7 +224,7 @@ impl Agent {
                 stops = &mut stop => stops,
             };
             if stops == Stop::Stays {
-                return Some(LeftInstance { session: session.leave().id, record: self.record });
+                return Some(session);
             }
             let _ = tokio::time::timeout(CLOSE_WITHIN, session.close()).await;
             if stops == Stop::Leaves {

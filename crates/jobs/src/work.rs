@@ -3,17 +3,16 @@
 use crate::contain::{Container, Containers, Ready};
 use crate::fate::{self, Ran, Reruns, Run};
 use crate::groups::{Group, Groups, Limits};
-use crate::keeper::{Order, Told, Word};
+use crate::keeper::{Order, Told, WORK, Word};
 use crate::keeping::Keeper;
-use crate::left::LeftTask;
+use crate::left::{self, Begun};
 use crate::records::{decode, encode};
-use crate::serve::{Checked, Instance, LeftInstance, Plan, host_of, instance_name};
+use crate::serve::{Checked, Instance, Plan, host_of, instance_name};
 use crate::{
     Attempt, End, Event, Grant, Job, JobRecord, Leave, NodeSettings, Offer, TaskRecord, TaskState,
 };
 use crate::{keys, now_ms};
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
@@ -29,8 +28,6 @@ const AFTER_FAILURE: Duration = Duration::from_millis(100);
 const TELL_EVERY: Duration = Duration::from_millis(50);
 /// A node that ends tries so long to say what has become of its tasks.
 const FOUND_WITHIN: Duration = Duration::from_secs(1);
-/// How long a program that stays up goes on if nothing more is heard of its agent, which lives.
-const GOES_ON: Duration = Duration::from_secs(3_600);
 /// How long a service's instance may take for the requests that it has before it is asked to end, and
 /// how long if its node ends, too.
 const DRAIN_WITHIN: Duration = Duration::from_secs(30);
@@ -45,7 +42,9 @@ pub(crate) enum Ask {
     Leave(Leave),
     /// To end with its node.
     Close,
-    /// To run on, while its node goes on with another program.
+    /// To run on for the next agent if it needs no session, and else to end.
+    Restart,
+    /// To run on for the next agent, which comes at once.
     Stay,
 }
 
@@ -103,6 +102,14 @@ pub(crate) struct Work {
     pub grant: Grant,
 }
 
+/// A task that runs on for the next agent.
+pub(crate) struct Stays {
+    /// The name of its run.
+    pub run: String,
+    /// The session by which it is registered.
+    pub registered: Option<Session>,
+}
+
 /// The name of one run of a task, by its fencing token.
 pub(crate) fn run_name(job: &str, task: u32, token: i64) -> String {
     format!("{job}.{task}.{token}")
@@ -114,14 +121,19 @@ impl Work {
         run_name(&self.job, self.task, self.token)
     }
 
-    /// Goes on with a task that runs.
-    pub async fn resume(self, left: LeftTask, asks: mpsc::Receiver<Ask>) -> Option<LeftTask> {
-        let (job, before) = (left.job.clone(), left.before.clone());
-        self.carry_out(&job, before.as_ref(), Some(left), asks).await
+    /// Goes on with a task that an earlier agent has begun.
+    pub async fn resume(
+        self,
+        job: Job,
+        keeper: Keeper,
+        asks: mpsc::Receiver<Ask>,
+    ) -> Option<Stays> {
+        let before = self.read::<TaskRecord>(&keys::task(&self.job, self.task)).await;
+        self.carry_out(&job, before.as_ref(), Some(keeper), asks).await
     }
 
-    /// Runs the task. When `asks` is closed the grant is gone, and it is killed. What it gives runs on.
-    pub async fn run(self, asks: mpsc::Receiver<Ask>) -> Option<LeftTask> {
+    /// Runs the task. When `asks` is closed the grant is gone, and it is killed.
+    pub async fn run(self, asks: mpsc::Receiver<Ask>) -> Option<Stays> {
         let (job, before) = self.prepare().await?;
         self.carry_out(&job, before.as_ref(), None, asks).await
     }
@@ -152,19 +164,24 @@ impl Work {
         &self,
         job: &Job,
         before: Option<&TaskRecord>,
-        left: Option<LeftTask>,
+        keeper: Option<Keeper>,
         mut asks: mpsc::Receiver<Ask>,
-    ) -> Option<LeftTask> {
+    ) -> Option<Stays> {
         let mut asked = None;
-        let run = match self.attempt(job, before, left, &mut asks, &mut asked).await {
-            Ok(Outcome::Over(run)) => run,
-            Ok(Outcome::Gone) => return None,
-            Ok(Outcome::RunsOn(left)) => return Some(*left),
-            Err(error) => Run::Ended { end: End::NotStarted { error }, stderr: String::new() },
+        let run = match self.attempt(job, before, keeper, &mut asks, &mut asked).await {
+            Ok(Outcome::Over(run)) => Some(run),
+            Ok(Outcome::Gone) => None,
+            Ok(Outcome::RunsOn(stays)) => return Some(*stays),
+            Err(error) => {
+                Some(Run::Ended { end: End::NotStarted { error }, stderr: String::new() })
+            }
         };
-        let record = self.record(job, before, run, asked);
-        let put = Change::Put(keys::task(&self.job, self.task), encode(&record), 0);
-        self.write(vec![put], true).await;
+        if let Some(run) = run {
+            let record = self.record(job, before, run, asked);
+            let put = Change::Put(keys::task(&self.job, self.task), encode(&record), 0);
+            self.write(vec![put], true).await;
+        }
+        left::forget(&self.folder());
         None
     }
 
@@ -218,7 +235,7 @@ impl Work {
         &self,
         job: &Job,
         before: Option<&TaskRecord>,
-        left: Option<LeftTask>,
+        keeper: Option<Keeper>,
         asks: &mut mpsc::Receiver<Ask>,
         asked: &mut Option<Leave>,
     ) -> Result<Outcome, String> {
@@ -229,11 +246,10 @@ impl Work {
         };
         let group = self.shared.groups.make(&self.name(), &limits);
         let group = group.map_err(|e| format!("its limits cannot be set: {e}"))?;
-        let (container, done) = match left {
-            Some(left) => {
+        let (container, done) = match keeper {
+            Some(keeper) => {
                 let container = Container::resume(&self.shared, job, &self.folder()).await;
-                let kept = self.resumed(left);
-                (container, self.keep(job, before, kept, asks, asked).await)
+                (container, Ok(self.keep(job, before, keeper, asks, asked).await))
             }
             None => self.begin(job, before, &group, asks, asked).await,
         };
@@ -245,7 +261,7 @@ impl Work {
             (Some(container), Outcome::Over(run)) => Outcome::Over(container.ended(run)),
             (_, done) => done,
         });
-        let work = self.folder().join("work");
+        let work = self.folder().join(WORK);
         let clean = move || {
             // Nothing runs any more, unless somebody killed its keeper.
             group.end();
@@ -282,20 +298,28 @@ impl Work {
         let order = self.order(job, env, group);
         match Ready::of(&self.shared, job, group, order, asks, asked).await {
             Ready::Begins(container, order) => {
-                // Its image may have taken a while.
-                let order = Order { until: self.may_run_until_ms(job), ..order };
-                let keeper = Keeper::start(&self.shared.settings.keeper);
-                let kept = match keeper {
-                    Ok(mut keeper) => {
-                        keeper.tell(&Word::Start(order)).await;
-                        Ok(Kept { keeper, began: None, health: Known::default(), instance: None })
-                    }
-                    Err(why) => Err(why),
+                let done = match self.start(job, order).await {
+                    Ok(keeper) => Ok(self.keep(job, before, keeper, asks, asked).await),
+                    Err(e) => Err(format!("no keeper can be started: {e}")),
                 };
-                (container, self.keep(job, before, kept, asks, asked).await)
+                (container, done)
             }
             Ready::Ends(done) => (None, done.map(|run| run.map_or(Outcome::Gone, Outcome::Over))),
         }
+    }
+
+    /// Has a keeper start it, where the next agent finds both.
+    async fn start(&self, job: &Job, order: Order) -> std::io::Result<Keeper> {
+        let mut keeper = Keeper::start(&self.shared.settings.keeper, &order.folder)?;
+        let (task, token, grant) = (self.task, self.token, self.grant.clone());
+        let begun = Begun { job: job.clone(), task, token, grant, keeper: keeper.pid };
+        if let Err(e) = begun.save(&order.folder) {
+            keeper.end().await;
+            return Err(e);
+        }
+        // Its image may have taken a while.
+        keeper.tell(&Word::Start(Order { until: self.may_run_until_ms(job), ..order })).await;
+        Ok(keeper)
     }
 
     fn folder(&self) -> PathBuf {
@@ -310,51 +334,58 @@ impl Work {
             entrances: group.entrances(),
             run_s: job.run_s,
             until: self.may_run_until_ms(job),
+            alone_ms: self.shared.settings.alone.as_millis() as u64,
             stop_signal: None,
         }
     }
 
+    /// Looks after it until it has ended, or is left to the next agent.
     async fn keep(
         &self,
         job: &Job,
         before: Option<&TaskRecord>,
-        kept: Result<Kept, String>,
+        mut keeper: Keeper,
         asks: &mut mpsc::Receiver<Ask>,
         asked: &mut Option<Leave>,
-    ) -> Result<Outcome, String> {
-        let Kept { mut keeper, mut began, mut health, mut instance } = kept?;
-        let (mut closes, mut news) = (false, false);
+    ) -> Outcome {
+        let (mut began, mut health) = self.known_of(before);
+        // A task that was found without a grant is only to be ended.
+        let had_grant = !asks.is_closed();
+        let mut instance = began.filter(|_| had_grant).and_then(|_| self.instance(job, &health));
+        let (mut closes, mut news, mut is_granted) = (false, false, true);
         // The cluster may be slow to hear that it runs. It runs on meanwhile.
         let mut tells: Awaited<'_> = None;
         // What it has to do before it is asked to end.
         let mut leaves: Awaited<'_> = None;
-        let mut is_granted = true;
-        loop {
+        let outcome = loop {
             if let (true, None, Some(since_ms)) = (news, &tells, began) {
                 news = false;
                 tells = Some(Box::pin(self.runs(before, since_ms, health.clone())));
             }
             let until = self.may_run_until_ms(job);
-            keeper.tell(&Word::Until(until)).await;
+            if had_grant {
+                keeper.tell(&Word::Until(until)).await;
+            }
             let left = Duration::from_millis(until.saturating_sub(since_boot_ms()));
             tokio::select! {
                 told = keeper.told() => match told {
+                    Some(Told::Began) if began.is_some() || !had_grant => {}
                     Some(Told::Began) => {
                         self.event_of_begin();
                         (began, news) = (Some(now_ms()), true);
-                        instance = self.instance(job, None);
-                        if job.stays && instance.is_none() {
+                        if !closes && asked.is_none() {
+                            instance = self.instance(job, &health);
+                        }
+                        if job.stays && self.grant.more.ports.is_empty() {
                             // Nothing else is known of its health.
                             health.since_ms = began;
                         }
                     }
-                    Some(told) => return Ok(match told {
-                        // It ended because its node does: others run it again.
-                        Told::Ended { .. } if closes => Outcome::Gone,
-                        Told::Ended { end, stderr } => Outcome::Over(Run::Ended { end, stderr }),
-                        _ => Outcome::Over(Run::Paused { began: began.is_some() }),
-                    }),
-                    None => return Ok(self.without_keeper(&keeper).await),
+                    Some(Told::Gap(error)) => {
+                        let (job, task) = (&*self.job, self.task);
+                        tracing::warn!(job, task, error, "a task's output is not kept");
+                    }
+                    told => break self.outcome(told, closes || !had_grant, began.is_some()),
                 },
                 () = done(&mut tells) => tells = None,
                 checked = checked(&mut instance) => {
@@ -364,11 +395,8 @@ impl Work {
                     leaves = None;
                     keeper.tell(&Word::Leave).await;
                 }
-                ask = asks.recv(), if is_granted => match ask.or_else(|| lasts(job).then_some(Ask::Close)) {
-                    Some(Ask::Stay) => {
-                        let kept = Kept { keeper, began, health, instance };
-                        return self.leave(job, before, kept).await;
-                    }
+                ask = asks.recv(), if is_granted => match meant(ask, job, asked.is_some() || closes) {
+                    Some(Ask::Stay) => return self.stay(instance).await,
                     Some(ask) => {
                         // Its place may be another's by now. It has a moment for the requests that it has.
                         is_granted = !asks.is_closed();
@@ -385,63 +413,55 @@ impl Work {
                             *asked = Some(why);
                         }
                     }
-                    None => {
-                        keeper.end().await;
-                        return Ok(Outcome::Gone);
-                    }
+                    None => break Outcome::Gone,
                 },
                 () = tokio::time::sleep((left / 4).max(TELL_EVERY)) => {}
             }
-        }
+        };
+        drop(instance);
+        keeper.end().await;
+        outcome
     }
 
-    /// Somebody has killed its keeper, and it with that.
-    async fn without_keeper(&self, keeper: &Keeper) -> Outcome {
-        match keeper.was_killed().await && !self.shared.gives_up() {
-            true => {
+    /// What has become of it, by its keeper's last word.
+    fn outcome(&self, told: Option<Told>, closes: bool, began: bool) -> Outcome {
+        match told {
+            // It ended because its node does: others run it again.
+            Some(Told::Ended { .. }) | None if closes => Outcome::Gone,
+            Some(Told::Ended { end, stderr }) => Outcome::Over(Run::Ended { end, stderr }),
+            Some(_) => Outcome::Over(Run::Paused { began }),
+            None if self.shared.gives_up() => Outcome::Gone,
+            // Somebody has killed its keeper, and it with that.
+            None => {
                 let end = End::Signalled { signal: 9 };
                 Outcome::Over(Run::Ended { end, stderr: String::new() })
             }
-            false => Outcome::Gone,
         }
     }
 
-    /// Leaves it to the next program of this process.
-    async fn leave(
-        &self,
-        job: &Job,
-        before: Option<&TaskRecord>,
-        kept: Kept,
-    ) -> Result<Outcome, String> {
-        let instance = match kept.instance {
+    /// Since when it runs and how it is, if an earlier agent has written that.
+    fn known_of(&self, record: Option<&TaskRecord>) -> (Option<u64>, Known) {
+        match record.map(|record| (&record.state, record)) {
+            Some((TaskState::Running { token, since_ms, .. }, record)) if *token == self.token => {
+                (Some(*since_ms), Known { since_ms: record.healthy_ms, why: record.unwell.clone() })
+            }
+            _ => (None, Known::default()),
+        }
+    }
+
+    /// Leaves it to the next agent.
+    async fn stay(&self, instance: Option<Instance>) -> Outcome {
+        let registered = match instance {
             Some(instance) => instance.stay().await,
             None => None,
         };
-        Ok(Outcome::RunsOn(Box::new(LeftTask {
-            name: self.job.clone(),
-            task: self.task,
-            token: self.token,
-            grant: self.grant.clone(),
-            job: job.clone(),
-            before: before.cloned(),
-            keeper: kept.keeper.leave().map_err(|e| format!("its keeper is lost: {e}"))?,
-            began_ms: kept.began,
-            health: kept.health,
-            instance,
-        })))
-    }
-
-    /// What the program before this one has left.
-    fn resumed(&self, left: LeftTask) -> Result<Kept, String> {
-        let keeper = Keeper::resume(left.keeper)?;
-        let instance = left.began_ms.and_then(|_| self.instance(&left.job, left.instance));
-        Ok(Kept { keeper, began: left.began_ms, health: left.health, instance })
+        Outcome::RunsOn(Box::new(Stays { run: self.name(), registered }))
     }
 
     /// Until when it may run if nothing more is heard, by [`since_boot_ms`].
     fn may_run_until_ms(&self, job: &Job) -> u64 {
         match lasts(job) {
-            true => since_boot_ms() + GOES_ON.as_millis() as u64,
+            true => u64::MAX,
             false => self.shared.session.may_run_until_ms(),
         }
     }
@@ -451,7 +471,7 @@ impl Work {
         let own = |name: &str| std::env::var(name).ok().map(|value| (name.to_owned(), value));
         let mut all = BTreeMap::from([("PATH".to_owned(), PATH.to_owned())]);
         all.extend(["PATH", "LANG", "TZ"].into_iter().filter_map(own));
-        all.insert("HOME".into(), self.folder().join("work").display().to_string());
+        all.insert("HOME".into(), self.folder().join(WORK).display().to_string());
         let ports = || job.more.ports.iter().zip(&self.grant.more.ports);
         if let Some((_, first)) = ports().next() {
             // Many servers look for it.
@@ -504,17 +524,18 @@ impl Work {
     }
 
     /// Registers it, if it is a service that listens.
-    fn instance(&self, job: &Job, left: Option<LeftInstance>) -> Option<Instance> {
+    fn instance(&self, job: &Job, health: &Known) -> Option<Instance> {
         let port = *self.grant.more.ports.first().filter(|_| job.stays)?;
         let settings = &self.shared.settings;
         let plan = Plan {
             service: self.job.clone(),
             instance: instance_name(self.task, &settings.name),
+            version: self.grant.version,
             host: host_of(&settings.address),
             port,
             path: job.check_path.clone(),
         };
-        Some(Instance::begin(self.shared.client.clone(), plan, left))
+        Some(Instance::begin(self.shared.client.clone(), plan, health.since_ms.is_some()))
     }
 
     /// Writes that it runs, and how it is.
@@ -571,6 +592,16 @@ fn lasts(job: &Job) -> bool {
     job.stays && !job.once
 }
 
+/// What a task is to do when it is asked this, or nothing any more; `None`: it is killed.
+fn meant(ask: Option<Ask>, job: &Job, leaves: bool) -> Option<Ask> {
+    match ask {
+        Some(Ask::Restart) if lasts(job) && !leaves => Some(Ask::Stay),
+        Some(Ask::Restart) => Some(Ask::Close),
+        None if lasts(job) => Some(Ask::Close),
+        ask => ask,
+    }
+}
+
 /// Something that is waited for, if there is anything.
 type Awaited<'a> = Option<Pin<Box<dyn Future<Output = ()> + Send + 'a>>>;
 
@@ -579,22 +610,13 @@ enum Outcome {
     Over(Run),
     /// It has no grant any more, and others write what becomes of it.
     Gone,
-    /// The next program of this process goes on with it.
-    RunsOn(Box<LeftTask>),
-}
-
-/// A task that runs.
-struct Kept {
-    keeper: Keeper,
-    /// Since when.
-    began: Option<u64>,
-    health: Known,
-    instance: Option<Instance>,
+    /// The next agent goes on with it.
+    RunsOn(Box<Stays>),
 }
 
 /// What is known of a task's health.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
-pub(crate) struct Known {
+#[derive(Clone, Debug, Default)]
+struct Known {
     /// Since when it is well, if it is.
     since_ms: Option<u64>,
     /// What is wrong.

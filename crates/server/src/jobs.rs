@@ -6,6 +6,7 @@ use crate::settings::{Settings, urls};
 use crate::{Outcome, notify};
 use bytes::Bytes;
 use http::{Response, StatusCode};
+use std::fs::{File, TryLockError};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,7 +15,7 @@ use synod_coord::Need;
 use synod_host::Handle;
 use synod_http::{Body, Caller, Front, Inside, Listen, Request};
 use synod_jobs::output::{Stream, read};
-use synod_jobs::{Left, MachineSettings, NodeSettings, Stop, run_node};
+use synod_jobs::{MachineSettings, NodeSettings, Stop, run_node};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -24,7 +25,11 @@ pub const OUTPUT: &str = "/synod/job/output";
 pub const FROM: &str = "synod-from";
 /// How long tasks may take to end with their node: they are asked to, killed after five
 /// seconds, and their places are given back.
-const STOP_WITHIN: Duration = Duration::from_secs(7);
+const STOP_WITHIN: Duration = Duration::from_secs(9);
+/// How long the instances of services run without an agent, so that the next one finds them.
+const ALONE: Duration = Duration::from_secs(600);
+/// The file that the agent locks, among the folders of tasks.
+const LOCK: &str = "lock";
 
 fn folder(data_dir: &Path) -> PathBuf {
     data_dir.join("jobs")
@@ -33,8 +38,9 @@ fn folder(data_dir: &Path) -> PathBuf {
 /// A node's part in jobs.
 pub struct Running {
     stop: oneshot::Sender<Stop>,
-    task: JoinHandle<Option<Left>>,
-    folder: PathBuf,
+    task: JoinHandle<()>,
+    /// Another agent with the same folder would take this one's tasks.
+    _lock: File,
 }
 
 /// Why no jobs run where this file can be read.
@@ -91,51 +97,68 @@ pub fn begin(node: Beginning, data_dir: &Path) -> Outcome<Running> {
     // What a keeper is told of must not depend on where it begins.
     let folder = folder.canonicalize().map_err(|e| format!("{}: {e}", folder.display()))?;
     let Beginning { name, endpoints, access, address, said } = node;
-    let left = Left::take(&folder).map_err(|e| format!("what runs on is not known: {e}"))?;
-    if let Some(left) = &left {
-        tracing::info!(count = left.tasks(), "this node's tasks run on");
-    }
+    let lock = lock(&folder)?;
     let of_node = NodeSettings {
         name,
         endpoints,
         access,
         address,
-        folder: folder.clone(),
+        folder,
+        alone: if ends_with_parent() { Duration::ZERO } else { ALONE },
         said,
         keeper: vec!["job".into(), "keep".into()],
     };
     let (stop, stopped) = oneshot::channel();
     let task = tokio::spawn(async {
         let stopped = async { stopped.await.unwrap_or(Stop::Ends) };
-        let done = run_node(of_node, left, stopped).await;
-        done.unwrap_or_else(|e| {
+        if let Err(e) = run_node(of_node, stopped).await {
             tracing::error!(error = %e, "this node takes no part in jobs");
-            None
-        })
+        }
     });
-    Ok(Running { stop, task, folder })
+    Ok(Running { stop, task, _lock: lock })
+}
+
+fn lock(folder: &Path) -> Outcome<File> {
+    let path = folder.join(LOCK);
+    let failed = |e| format!("{}: {e}", path.display());
+    let file = File::create(&path).map_err(failed)?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::Error(e)) => Err(failed(e)),
+        Err(TryLockError::WouldBlock) => Err(format!(
+            "another process runs jobs in {}: give each a folder of its own with --data-dir",
+            folder.display()
+        )),
+    }
+}
+
+/// The nodes of `synod up` do, and nobody starts them again.
+fn ends_with_parent() -> bool {
+    rustix::process::parent_process_death_signal().is_ok_and(|signal| signal.is_some())
+}
+
+/// What `TERM` means for the tasks. Supervisors send it for a restart, too; but nothing outlives the first
+/// process of a container.
+pub(crate) fn terminated() -> Stop {
+    match ends_with_parent() || std::process::id() == 1 {
+        true => Stop::Ends,
+        false => Stop::Restarts,
+    }
 }
 
 impl Running {
-    /// Ends all tasks of this node; they run again elsewhere.
-    pub async fn stop(self) {
-        let _ = self.stop.send(Stop::Ends);
+    /// Ends the tasks of this node that are not to run on; they run again elsewhere.
+    pub async fn stop(self, stop: Stop) {
+        let _ = self.stop.send(stop);
         if tokio::time::timeout(STOP_WITHIN, self.task).await.is_err() {
-            tracing::warn!("the tasks of this node have not ended in time, and are killed");
+            tracing::warn!("the tasks of this node have not ended in time");
         }
     }
 
     /// Has its tasks run on, and this process go on with the program that is installed now. Returns only if it
-    /// cannot; then they end.
+    /// cannot.
     pub async fn go_on(self, program: &Path) -> String {
-        let _ = self.stop.send(Stop::GoesOn);
-        let left = tokio::time::timeout(STOP_WITHIN, self.task).await.ok().and_then(Result::ok);
-        // It must live until then: what it has open stays open.
-        let left = left.flatten();
-        let saved = left.as_ref().map_or(Ok(()), |left| left.save(&self.folder));
-        if let Err(e) = saved {
-            return format!("{}: {e}", self.folder.display());
-        }
+        self.stop(Stop::GoesOn).await;
         let mut next = std::process::Command::new(program);
         next.args(std::env::args_os().skip(1)).envs(notify::variable());
         format!("cannot run {}: {}", program.display(), next.exec())

@@ -145,7 +145,7 @@ async fn serve(settings: &Settings) -> Outcome {
         open(settings, &handle, monitor.as_ref(), &shown, &listening).await?;
     let objects = objects::start(settings, &door, &shown).await?;
     let jobs = jobs::start(settings, &handle, &listening, serving.inside())?;
-    let mut ready = false;
+    let (mut ready, mut stop) = (false, synod_jobs::Stop::Ends);
     let end = loop {
         tokio::select! {
             () = announced(&handle), if !ready => {
@@ -160,7 +160,10 @@ async fn serve(settings: &Settings) -> Outcome {
                 notify::ready();
             }
             end = handle.stopped() => break Some(end),
-            _ = terminate.recv() => break None,
+            _ = terminate.recv() => {
+                stop = jobs::terminated();
+                break None;
+            }
             _ = interrupt.recv() => break None,
             _ = hangup.recv() => monitor::reload(monitor.as_ref()),
         }
@@ -175,7 +178,7 @@ async fn serve(settings: &Settings) -> Outcome {
         tracing::info!("stopping");
         notify::stopping();
         if let Some(jobs) = jobs {
-            jobs.stop().await;
+            jobs.stop(stop).await;
         }
         hand_over(&handle).await;
         // While clients get their last answers, this node still takes part.

@@ -12,7 +12,7 @@ use synod_coord::{Kind, Need};
 use synod_http::{
     Admission, Caller, Front, Guard, Limits, Listen, Refusal, Request, reserve_descriptors,
 };
-use synod_jobs::MachineSettings;
+use synod_jobs::{MachineSettings, Stop};
 use synod_net::{Tls, TlsOptions};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -129,17 +129,17 @@ async fn work(args: WorkerArgs) -> Outcome {
     let running = jobs::begin(node, &args.data_dir)?;
     tracing::info!(node = args.name, address = %args.listen, "ready for jobs");
     notify::ready();
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
+    let stop = tokio::select! {
+        _ = terminate.recv() => jobs::terminated(),
+        _ = interrupt.recv() => Stop::Ends,
         _ = renew.recv() => {
             tracing::info!(file = %program.display(), "going on with the program as it is now");
             return Err(running.go_on(&program).await);
         }
-    }
+    };
     tracing::info!("stopping");
     notify::stopping();
-    running.stop().await;
+    running.stop(stop).await;
     serving.close();
     Ok(())
 }

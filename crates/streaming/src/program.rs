@@ -3,16 +3,16 @@
 
 use crate::feed::{Care, Feed};
 use crate::stderr::{self, Stderr};
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::{self, Read};
-use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{ChildStderr, ChildStdin, ChildStdout, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
+use synod_keeper::{Program as Running, Reach};
 use synod_mapreduce::{Broken, Cause, Record};
 
 /// What a pipe holds, if the system allows it, bytes.
@@ -28,15 +28,18 @@ const NO_FORMAT: i32 = 8;
 #[derive(Default)]
 pub struct Stop {
     stopped: AtomicBool,
-    groups: Mutex<BTreeSet<i32>>,
+    running: Mutex<Vec<Weak<Running>>>,
 }
+
+/// A program that has begun, with its pipes.
+type Begun = (Arc<Running>, ChildStdin, ChildStdout, ChildStderr);
 
 impl Stop {
     /// Does it.
     pub fn stop(&self) {
-        let groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
+        let running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         self.stopped.store(true, Ordering::SeqCst);
-        groups.iter().for_each(|group| kill(*group));
+        running.iter().filter_map(Weak::upgrade).for_each(|program| program.kill());
     }
 
     /// Whether that was done.
@@ -44,33 +47,19 @@ impl Stop {
         self.stopped.load(Ordering::SeqCst)
     }
 
-    /// Begins a program in a group of its own, unless all is stopped.
-    fn spawn(&self, command: &mut Command) -> io::Result<Option<Child>> {
-        let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Begins a program, unless all is stopped.
+    fn spawn(&self, command: &mut Command) -> io::Result<Option<Begun>> {
+        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         if self.is_stopped() {
             return Ok(None);
         }
-        let child = command.process_group(0).spawn()?;
-        groups.insert(child.id() as i32);
-        Ok(Some(child))
+        let mut program = Running::start(command, Reach::Group)?;
+        let pipes = program.stdin.take().zip(program.stdout.take()).zip(program.stderr.take());
+        let program = Arc::new(program);
+        running.retain(|other| other.strong_count() > 0);
+        running.push(Arc::downgrade(&program));
+        Ok(pipes.map(|((stdin, stdout), stderr)| (program, stdin, stdout, stderr)))
     }
-
-    /// Waits for a program's end, ends what it has left behind, and forgets it.
-    fn reap(&self, child: &mut Child) -> io::Result<ExitStatus> {
-        let group = child.id() as i32;
-        if let Some(pid) = Pid::from_raw(group) {
-            // As long as it was not waited for, its number is nobody else's.
-            let _ = waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT);
-        }
-        let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
-        kill(group);
-        groups.remove(&group);
-        child.wait()
-    }
-}
-
-fn kill(group: i32) {
-    let _ = Pid::from_raw(group).map(|group| kill_process_group(group, Signal::KILL));
 }
 
 /// When a program last read, wrote or reported anything.
@@ -138,7 +127,7 @@ impl Program<'_> {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     }
 
-    fn spawn(&self, stop: &Stop) -> io::Result<Option<Child>> {
+    fn spawn(&self, stop: &Stop) -> io::Result<Option<Begun>> {
         let mut command = self.command();
         match stop.spawn(&mut command) {
             // As shells do, and Hadoop.
@@ -161,15 +150,10 @@ impl Program<'_> {
         feed: impl FnOnce(&mut Feed) -> Result<(), Halt> + Send,
         mut take: impl FnMut(&[u8]) -> Result<(), Cause>,
     ) -> Result<Stderr, Cause> {
-        let mut child = match self.spawn(stop) {
-            Ok(Some(child)) => child,
-            Ok(None) => return Err(stopped()),
-            Err(e) => return Err(self.not_started(&e)),
-        };
-        let pipes = (child.stdin.take(), child.stdout.take(), child.stderr.take());
-        let (Some(stdin), Some(mut stdout), Some(stderr)) = pipes else { return Err(stopped()) };
+        let begun = self.spawn(stop).map_err(|e| self.not_started(&e))?;
+        let (program, stdin, mut stdout, stderr) = begun.ok_or_else(stopped)?;
         let _ = rustix::pipe::fcntl_setpipe_size(&stdout, PIPE);
-        let (activity, group) = (&Activity::new(), child.id() as i32);
+        let (activity, program) = (&Activity::new(), &*program);
         let too_quiet = &AtomicBool::new(false);
         std::thread::scope(|threads| {
             let (over, ended) = channel::<()>();
@@ -177,7 +161,7 @@ impl Program<'_> {
                 let mut pipe = Feed::new(stdin, activity, self.care);
                 let done = feed(&mut pipe);
                 if let Err(Halt::Cause(_)) = done {
-                    kill(group);
+                    program.kill();
                 }
                 (done, pipe.end())
             });
@@ -188,7 +172,7 @@ impl Program<'_> {
                 {
                     if activity.quiet() > most {
                         too_quiet.store(true, Ordering::SeqCst);
-                        return kill(group);
+                        return program.kill();
                     }
                 }
             });
@@ -199,7 +183,7 @@ impl Program<'_> {
                     Ok(count) => {
                         activity.mark();
                         if let Err(cause) = take(&buffer[..count]) {
-                            kill(group);
+                            program.kill();
                             break Err(cause);
                         }
                     }
@@ -211,7 +195,8 @@ impl Program<'_> {
             };
             drop(stdout);
             let (done, (fed, record)) = fed.join().unwrap_or((Err(Halt::Closed), (0, None)));
-            let status = stop.reap(&mut child);
+            let status = program.wait();
+            program.end_rest();
             let said = said.join().unwrap_or_default();
             drop(over);
             taken?;

@@ -597,7 +597,7 @@ impl<'a> Agent<'a> {
         let late = Instant::now() + HOOK_WITHIN;
         let why = loop {
             tokio::select! {
-                status = held.child.wait() => match status {
+                status = held.program.ended() => match status {
                     Ok(status) if status.success() => return Ok(()),
                     Ok(status) => break format!("{hook}: {status}"),
                     Err(e) => break format!("sh: {e}"),
@@ -644,8 +644,8 @@ async fn ended(child: &mut Option<Held>, session: &Session) -> String {
     let Some(held) = child else { return std::future::pending().await };
     loop {
         tokio::select! {
-            status = held.child.wait() => {
-                held.end_group();
+            status = held.program.ended() => {
+                held.program.end_rest();
                 return status.map_or_else(|e| e.to_string(), |s| s.to_string());
             }
             () = held.watchdog.keep_quiet(Some(session)) => {}

@@ -18,7 +18,7 @@ use clap::{Args, Subcommand};
 pub use deploy::{DeployArgs, of_service, run as run_deploy};
 use std::path::PathBuf;
 use std::time::Duration;
-use synod_agent::{note, processes, terminal};
+use synod_agent::{note, terminal};
 pub(crate) use synod_jobs::units::bytes;
 use synod_jobs::{Jobs, QueueShare, Refused, keeper};
 use what::What;
@@ -179,7 +179,7 @@ impl JobArgs {
     async fn run(self) -> Outcome {
         if let JobCommand::Keep = self.command {
             let start = ["job".to_owned(), "enter".to_owned()];
-            return keeper::keep(&start, || processes::end_own(&[], true)).await;
+            return keeper::keep(&start).await;
         }
         let connect = self.connect;
         if let JobCommand::Trial(trial) = &self.command {

@@ -5,9 +5,11 @@ use rustix::process::{
     Pid, Signal, WaitOptions, getpgrp, getpid, kill_process, kill_process_group, waitpid,
 };
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::io;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Child, Command, ExitStatus};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// How long it is waited for that all stand still before they are killed: one that waits
@@ -20,7 +22,7 @@ const TOGETHER: Duration = Duration::from_millis(100);
 
 /// A process as the system tells of it.
 #[derive(Clone, Copy)]
-pub struct Process {
+pub(crate) struct Process {
     pid: Pid,
     state: char,
     parent: i32,
@@ -82,12 +84,12 @@ fn meant(by_line: impl Fn(&[&Process]) -> bool) -> Vec<Process> {
 }
 
 /// All that a process started, and they in turn, as far as their parents live.
-pub fn below(process: Pid) -> Vec<Process> {
+pub(crate) fn below(process: Pid) -> Vec<Process> {
     meant(|line| line[1..].iter().any(|p| p.pid == process))
 }
 
 /// Signals a process's group; an error means that it has ended.
-pub fn signal_group(group: Pid, signal: Signal) {
+fn signal_group(group: Pid, signal: Signal) {
     let _ = kill_process_group(group, signal);
 }
 
@@ -98,7 +100,7 @@ fn all_of(process: Pid) -> Vec<Process> {
 }
 
 /// Lets a process go on, and all that it started.
-pub fn wake_all(process: Pid) {
+pub(crate) fn wake_all(process: Pid) {
     signal_group(process, Signal::CONT);
     for process in all_of(process) {
         let _ = kill_process(process.pid, Signal::CONT);
@@ -108,7 +110,7 @@ pub fn wake_all(process: Pid) {
 /// Asks a process to end, and what it started in its group; what is stopped would not hear
 /// of it. Returns what they started in other groups: their parents may end of it and they
 /// not, and then they could not be found any more.
-pub fn ask(process: Pid, signal: Signal) -> Vec<Process> {
+pub(crate) fn ask(process: Pid, signal: Signal) -> Vec<Process> {
     let group = Process::of(process).map_or(0, |p| p.group);
     let all = all_of(process).into_iter();
     let (own, others): (Vec<Process>, Vec<Process>) = all.partition(|p| p.group == group);
@@ -129,7 +131,7 @@ fn ask_each(all: &[Process], signal: Signal) {
 
 /// Those that have not ended, as they are now. Who has lost its parent since is asked to end:
 /// a parent that lives may do that itself, and nobody is to have it twice.
-pub fn ask_orphans(all: &[Process], signal: Signal) -> Vec<Process> {
+pub(crate) fn ask_orphans(all: &[Process], signal: Signal) -> Vec<Process> {
     let mut living = Vec::new();
     for process in all {
         let now = Process::of(process.pid).filter(|now| now.is(process));
@@ -156,7 +158,7 @@ pub fn end_all(process: Pid) {
 }
 
 /// Ends what is left of a group, and of `others`, with all that they started.
-pub fn end_rest(group: Pid, others: &[Process]) {
+pub(crate) fn end_rest(group: Pid, others: &[Process]) {
     // At once, before anything is looked for: mostly there is nothing.
     if kill_process_group(group, Signal::STOP).is_err() && others.is_empty() {
         return;
@@ -176,7 +178,7 @@ fn is_own(line: &[&Process], others: &[Process], any_group: bool) -> bool {
 
 /// Those of them that are in other groups than this process. Those that are its children
 /// have lost their parents.
-pub fn own_elsewhere(others: &[Process]) -> Vec<Process> {
+pub(crate) fn own_elsewhere(others: &[Process]) -> Vec<Process> {
     let mut all = meant(|line| is_own(line, others, true) && !is_own(line, others, false));
     let orphans = all.iter_mut().filter(|p| p.parent == getpid().as_raw_pid());
     orphans.for_each(|p| p.parent = 0);
@@ -184,7 +186,7 @@ pub fn own_elsewhere(others: &[Process]) -> Vec<Process> {
 }
 
 /// Ends them: those in its own group, or in `any_group`.
-pub fn end_own(others: &[Process], any_group: bool) {
+pub(crate) fn end_own(others: &[Process], any_group: bool) {
     end(|line| is_own(line, others, any_group));
 }
 
@@ -218,28 +220,41 @@ fn end(by_line: impl Fn(&[&Process]) -> bool) {
     }
 }
 
-/// The children that this process has started, and waits for.
-static OWN: Mutex<Vec<Process>> = Mutex::new(Vec::new());
+/// The children that this process has started, and has not reaped.
+static STARTED: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
 
-/// Starts a command that this process waits for.
-pub fn spawn(command: &mut Command) -> std::io::Result<Child> {
+fn lock_started() -> MutexGuard<'static, Vec<Pid>> {
+    STARTED.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(crate) fn started() -> Vec<Pid> {
+    lock_started().clone()
+}
+
+/// Starts a child for [`reap`].
+pub(crate) fn spawn(command: &mut Command) -> io::Result<Child> {
     // Meanwhile no child is taken for an orphan.
-    let mut own = OWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut started = lock_started();
     let child = command.spawn()?;
-    own.retain(|process| Process::of(process.pid).is_some_and(|now| now.is(process)));
-    let pid = child.id().and_then(|id| Pid::from_raw(id as i32));
-    own.extend(pid.and_then(Process::of));
+    started.push(Pid::from_child(&child));
     Ok(child)
+}
+
+/// How a child has ended, if it has.
+pub(crate) fn reap(child: Pid) -> io::Result<Option<ExitStatus>> {
+    let Some((_, status)) = waitpid(Some(child), WaitOptions::NOHANG)? else { return Ok(None) };
+    lock_started().retain(|pid| *pid != child);
+    Ok(Some(ExitStatus::from_raw(status.as_raw())))
 }
 
 /// Lets go the children that have ended and that nobody waits for: they are this process's
 /// because their own parents had ended.
 pub fn let_orphans_go() {
-    let own = OWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let started = lock_started();
     let parent = getpid().as_raw_pid();
     for process in Process::all() {
         let has_ended = process.parent == parent && process.state == 'Z';
-        if has_ended && !own.iter().any(|o| o.is(&process)) {
+        if has_ended && !started.contains(&process.pid) {
             let _ = waitpid(Some(process.pid), WaitOptions::NOHANG);
         }
     }
