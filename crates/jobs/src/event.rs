@@ -89,12 +89,15 @@ pub enum Event {
         from: u32,
         /// So many it is to have.
         to: u32,
-        /// Requests that balancers have open.
-        open: u64,
-        /// Requests that one instance is to have.
-        requests: u32,
-        /// How many instances its query asks for, if it has one.
-        measured: Option<u64>,
+        /// What asks for the most.
+        by: SizedBy,
+    },
+    /// A service is too slow, and more instances have not changed that: it gets no more.
+    GrewInVain {
+        /// The service's job.
+        job: String,
+        /// So many it has.
+        count: u32,
     },
     /// A service has enough instances without this one.
     Surplus {
@@ -161,6 +164,41 @@ pub enum Event {
     },
 }
 
+/// What the size of a service follows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SizedBy {
+    /// Its open requests.
+    Requests {
+        /// At all balancers.
+        open: u64,
+        /// So many one instance is to have.
+        each: u32,
+    },
+    /// Its query, which asks for so many instances.
+    Query(u32),
+    /// Its latency.
+    Latency {
+        /// The 95th percentile, ms.
+        ms: u64,
+        /// What that is to be at most.
+        target_ms: u32,
+    },
+}
+
+impl fmt::Display for SizedBy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            SizedBy::Requests { open, each } => {
+                write!(f, "{open} requests are open, and an instance is to have {each}")
+            }
+            SizedBy::Query(count) => write!(f, "its query asks for {count}"),
+            SizedBy::Latency { ms, target_ms } => {
+                write!(f, "its latency is {ms} ms, and may be {target_ms} ms")
+            }
+        }
+    }
+}
+
 impl Event {
     fn name(&self) -> &'static str {
         match self {
@@ -173,6 +211,7 @@ impl Event {
             Event::Replaced { .. } => "task_replaced",
             Event::Moved { .. } => "task_moved",
             Event::Resized { .. } => "service_resized",
+            Event::GrewInVain { .. } => "service_grew_in_vain",
             Event::Surplus { .. } => "task_surplus",
             Event::Updated { .. } => "service_updated",
             Event::Returns { .. } => "service_returns",
@@ -199,6 +238,7 @@ impl Event {
             Event::Forgotten { job }
             | Event::Updated { job, .. }
             | Event::Returns { job, .. }
+            | Event::GrewInVain { job, .. }
             | Event::Resized { job, .. } => (Some(job), None, None),
             Event::Granted { node, .. } | Event::Returned { node, .. } => (None, None, Some(node)),
         }
@@ -268,18 +308,11 @@ impl fmt::Display for Event {
                     "{job}/{task} at {node} is to end: its node is to be empty, and others serve"
                 )
             }
-            Event::Resized { job, from, to, measured: Some(measured), .. } => {
-                write!(
-                    f,
-                    "{job} is to have {to} instances, not {from}: its query asks for {measured}"
-                )
+            Event::Resized { job, from, to, by } => {
+                write!(f, "{job} is to have {to} instances, not {from}: {by}")
             }
-            Event::Resized { job, from, to, open, requests, measured: None } => {
-                write!(
-                    f,
-                    "{job} is to have {to} instances, not {from}: {open} requests are open, and an \
-                     instance is to have {requests}"
-                )
+            Event::GrewInVain { job, count } => {
+                write!(f, "{job} is no faster with {count} instances: look at what it waits for")
             }
             Event::Surplus { job, task, node } => {
                 write!(f, "{job}/{task} at {node} is to end: there are enough others")
@@ -288,11 +321,10 @@ impl fmt::Display for Event {
                 write!(f, "all instances of {job} are well with version {version}")
             }
             Event::Returns { job, to, failed } => {
-                let Failed { version, task, node, why, .. } = failed;
+                let (version, why) = (failed.version, failed.words(job));
                 write!(
                     f,
-                    "version {to} of {job} returns, since version {version} is a bad one: {job}/{task} at \
-                     {node}: {why}"
+                    "version {to} of {job} returns, since version {version} is a bad one: {why}"
                 )
             }
             Event::Began { job, task, node } => write!(f, "{job}/{task} begins at {node}"),

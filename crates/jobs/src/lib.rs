@@ -18,6 +18,7 @@
 //! **Must not know**: consensus, the keyspace.
 
 mod agent;
+mod answers;
 mod calls;
 mod contain;
 mod decide;
@@ -34,6 +35,7 @@ mod keeping;
 mod keys;
 #[cfg(test)]
 mod keyspace;
+mod latency;
 mod left;
 mod machine;
 mod machine_settings;
@@ -53,11 +55,13 @@ pub mod units;
 mod view;
 mod work;
 
+pub use answers::Answers;
 pub use calls::{Forecast, Jobs, Refused};
 pub use detail::{Detail, Ended, TaskDetail};
 pub use drain::Drain;
-pub use event::Event;
+pub use event::{Event, SizedBy};
 pub use job::{Job, Like, More, Port, TASKS_MAX, TOGETHER_MAX};
+pub use latency::Latency;
 pub use machine_settings::MachineSettings;
 pub use measure::Measure;
 pub use node::{NodeSettings, Stop, run_node};

@@ -3,6 +3,7 @@
 //! A service with N instances has the tasks 0 to N-1. While it is updated, task N runs the new version
 //! beside them. When that is well, the others follow one by one: each leaves when N others are well.
 
+use crate::answers::Compared;
 use crate::decide::{Step, leaves};
 use crate::drain::DRAINED;
 use crate::job::is_zero;
@@ -29,6 +30,8 @@ const WELL_WITHIN_MS: u64 = 300_000;
 const SICK_MS: u64 = 30_000;
 /// The first instance of a new version is well for so long before others follow.
 const STEADY_MS: u64 = 5_000;
+/// And for so long if it may fail more requests than the old one.
+const DOUBTED_MS: u64 = 30_000;
 
 /// What the instances of a service are to run, and how far that is.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug, Default)]
@@ -66,13 +69,21 @@ pub struct Failed {
     pub version: u64,
     /// The task that showed it.
     pub task: u32,
-    /// Where that ran last.
+    /// Where that ran last; empty: no single task showed it.
     pub node: String,
     /// What became of it.
     pub why: String,
     /// Its last words.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub stderr: String,
+}
+
+impl Failed {
+    /// What was wrong with a version of this service, and where.
+    pub fn words(&self, job: &str) -> String {
+        let Failed { task, node, why, .. } = self;
+        if node.is_empty() { why.clone() } else { format!("{job}/{task} at {node}: {why}") }
+    }
 }
 
 impl Rollout {
@@ -290,7 +301,10 @@ impl View {
                 stderr: String::new(),
             })
         };
-        (0..=job.job.count).find_map(of_task)
+        (0..=job.job.count).find_map(of_task).or_else(|| {
+            let why = self.compared(job).filter(Compared::is_bad)?.to_string();
+            Some(Failed { version, why, ..Failed::default() })
+        })
     }
 
     /// Services with an instance that ends again and again, or whose checks fail, and how; the first of them.
@@ -343,7 +357,10 @@ impl View {
         let of_job = of_job.flatten();
         let due =
             of_job.filter_map(|instance| match (&instance.record?.state, instance.well_ms()) {
-                (_, Some(since)) => Some(left_ms(since, STEADY_MS, now_ms)),
+                (_, Some(since)) => [STEADY_MS, DOUBTED_MS]
+                    .into_iter()
+                    .map(|long_ms| left_ms(since, long_ms, now_ms))
+                    .find(|left| *left > 0),
                 (TaskState::Running { since_ms, .. }, None) => {
                     Some(left_ms(*since_ms, WELL_WITHIN_MS, now_ms))
                 }
@@ -381,7 +398,11 @@ pub(crate) fn steps(view: &View, now_ms: u64) -> Vec<Step> {
     let of_job = |(name, known): (&String, &Known<JobRecord>)| {
         let instances = all.get(&**name).map_or(&[][..], |all| all);
         let steps = goes_on(view, known, instances, now_ms);
-        if steps.is_empty() { next(known, instances, now_ms).into_iter().collect() } else { steps }
+        if steps.is_empty() {
+            next(view, known, instances, now_ms).into_iter().collect()
+        } else {
+            steps
+        }
     };
     view.services().flat_map(of_job).collect()
 }
@@ -447,10 +468,17 @@ fn goes_on(
 }
 
 /// The next instance that makes room for one of the new version, if its time has come.
-fn next(known: &Known<JobRecord>, instances: &[Instance<'_>], now_ms: u64) -> Option<Step> {
+fn next(
+    view: &View,
+    known: &Known<JobRecord>,
+    instances: &[Instance<'_>],
+    now_ms: u64,
+) -> Option<Step> {
     let record = &known.record;
+    let doubted = view.compared(record).is_some_and(|compared| compared.is_in_doubt());
+    let steady_ms = if doubted { DOUBTED_MS } else { STEADY_MS };
     let proven = |i: &Instance<'_>| {
-        stays(record, i) && i.well_ms().is_some_and(|since| left_ms(since, STEADY_MS, now_ms) == 0)
+        stays(record, i) && i.well_ms().is_some_and(|since| left_ms(since, steady_ms, now_ms) == 0)
     };
     let count = record.job.count;
     let old = || instances.iter().filter(|i| !stays(record, i) && !i.leaves());

@@ -25,17 +25,17 @@ enum Program {
     NeverWell,
 }
 
-struct World {
-    keys: Keys,
-    now: u64,
+pub(crate) struct World {
+    pub keys: Keys,
+    pub now: u64,
     /// By the first word of a job's command.
     programs: BTreeMap<String, Program>,
     /// When the run with this token began, and what it runs.
     runs: BTreeMap<(u32, i64), (u64, String)>,
-    events: Vec<Event>,
+    pub events: Vec<Event>,
 }
 
-fn job(command: &str, count: u32) -> Job {
+pub(crate) fn job(command: &str, count: u32) -> Job {
     let ports = vec![Port { name: "http".into(), number: None }];
     Job {
         name: "web".into(),
@@ -50,7 +50,7 @@ fn job(command: &str, count: u32) -> Job {
 }
 
 impl World {
-    fn new() -> World {
+    pub fn new() -> World {
         let programs =
             [("v1", Program::Good), ("v2", Program::Good), ("crashes", Program::Crashes)];
         let mut all: BTreeMap<String, Program> =
@@ -72,11 +72,11 @@ impl World {
         World { keys, now: 1_000, programs: all, runs: BTreeMap::new(), events: Vec::new() }
     }
 
-    fn record(&self) -> JobRecord {
+    pub fn record(&self) -> JobRecord {
         self.keys.view().jobs["web"].record.clone()
     }
 
-    fn deploy(&mut self, job: &Job, anew: bool) {
+    pub fn deploy(&mut self, job: &Job, anew: bool) {
         let record = match self.keys.view().jobs.get("web") {
             Some(known) => known.record.becomes(job, anew, self.now),
             None => JobRecord::begins(job, None, self.now),
@@ -126,7 +126,7 @@ impl World {
     }
 
     /// One moment; how many instances serve.
-    fn step(&mut self) -> usize {
+    pub fn step(&mut self) -> usize {
         self.now += STEP;
         for step in decide(&self.keys.view(), self.now) {
             if self.keys.write(&step.conditions, step.changes) {
@@ -145,7 +145,7 @@ impl World {
     }
 
     /// Until all is as it was asked for; the fewest instances that served meanwhile.
-    fn settle(&mut self) -> usize {
+    pub fn settle(&mut self) -> usize {
         let mut fewest = usize::MAX;
         for _ in 0..3_000 {
             fewest = fewest.min(self.step());
@@ -168,7 +168,7 @@ impl World {
     }
 
     /// What runs, by the tasks' numbers.
-    fn commands(&self) -> Vec<String> {
+    pub fn commands(&self) -> Vec<String> {
         let view = self.keys.view();
         let mut all: Vec<_> =
             view.grants.iter().map(|((_, _, task), g)| (*task, g.created)).collect();

@@ -1,5 +1,5 @@
-//! How many instances a service has, by the requests that its balancers have open: a function of what
-//! they tell, and of what was wanted in the last minutes.
+//! How many instances a service has, by its open requests, its latency and its query: a function of
+//! what is told, and of what was wanted in the last minutes.
 //!
 //! **Invariants**
 //! - `min <= count <= max`, whatever is told.
@@ -8,8 +8,9 @@
 
 use crate::decide::Step;
 use crate::job::TASKS_MAX;
+use crate::latency::{Trials, Wish};
 use crate::records::encode;
-use crate::{Event, Job, JobRecord, Known, Measure, View, keys};
+use crate::{Answers, Event, Job, JobRecord, Known, Latency, Measure, SizedBy, View, keys};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use synod_base::planted;
@@ -35,7 +36,10 @@ pub struct Scaling {
     pub max: u32,
     /// Open requests that one instance is to have.
     pub requests: u32,
-    /// What it follows besides: the larger wish counts.
+    /// 95 of 100 answers are to begin within that time, ms.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub latency_ms: Option<u32>,
+    /// What it follows besides: the largest wish counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub measure: Option<Measure>,
 }
@@ -43,13 +47,16 @@ pub struct Scaling {
 impl Scaling {
     /// Refuses what cannot be, in words for who asked for it.
     pub(crate) fn check(&self) -> Result<(), String> {
-        let Scaling { min, max, requests, measure } = self;
+        let Scaling { min, max, requests, latency_ms, measure } = self;
         if *min == 0 || min > max || *max > TASKS_MAX {
             return Err(format!(
                 "scaling from {min} to {max} instances: say 1 to {TASKS_MAX}, the smaller number first"
             ));
         }
         measure.as_ref().map_or(Ok(()), Measure::check)?;
+        if *latency_ms == Some(0) {
+            return Err("scaling: a latency is 1 ms at least".into());
+        }
         match requests {
             0 => Err("scaling: an instance has at least one request".into()),
             _ => Ok(()),
@@ -76,6 +83,12 @@ impl Scaling {
 pub struct BalancerLoad {
     /// Requests that it had open at each service: the mean of the last 30 s.
     pub open: BTreeMap<String, f64>,
+    /// How each service has answered in the last 15 s, if that was often enough to say.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub latency: BTreeMap<String, Latency>,
+    /// By service and version: the requests of the last 30 s, as far as several versions served.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub answers: BTreeMap<String, BTreeMap<u64, Answers>>,
 }
 
 impl BalancerLoad {
@@ -111,15 +124,30 @@ impl View {
 }
 
 /// What was wanted of a service.
+#[derive(Default)]
 struct Wishes {
     since_ms: u64,
     /// When, and how many: each less than the one before, so that the first is the most.
     most: VecDeque<(u64, u32)>,
     /// When it last began to grow, and what it had then.
     grew: (u64, u32),
+    /// A version, and what is known of its latency.
+    trials: (u64, Trials),
 }
 
 impl Wishes {
+    /// What its latency asks for, if it follows that; and why.
+    fn of_latency(&mut self, view: &View, job: &JobRecord, now_ms: u64) -> Option<(Wish, SizedBy)> {
+        let (target_ms, count) = (job.job.scaling.as_ref()?.latency_ms?, job.job.count);
+        if self.trials.0 != job.rollout.version {
+            self.trials = (job.rollout.version, Trials::default());
+        }
+        let seen = view.latency(&job.job.name);
+        let by = SizedBy::Latency { ms: seen.unwrap_or_default().p95_ms.round() as u64, target_ms };
+        let seen = seen.filter(|_| view.well(job) == count as usize);
+        Some((self.trials.1.wish(now_ms, target_ms, count, seen), by))
+    }
+
     fn note(&mut self, now_ms: u64, wanted: u32) {
         while self.most.back().is_some_and(|(_, before)| *before <= wanted) {
             self.most.pop_back();
@@ -160,30 +188,34 @@ impl Sizes {
         for (name, known, scaling) in view.scaled() {
             let (record, open) = (&known.record, view.open_requests(name));
             let count = record.job.count;
-            let new = || Wishes { since_ms: now_ms, most: VecDeque::new(), grew: (0, 0) };
+            let new = || Wishes { since_ms: now_ms, ..Wishes::default() };
             let wishes = self.0.entry(name.clone()).or_insert_with(new);
-            let of_query = scaling
-                .measure
-                .as_ref()
-                .map(|measure| view.measured.get(name).map(|value| value / measure.target));
-            let of_requests = open.map(|open| open / f64::from(scaling.requests));
             // Who hears nothing does not know that there are too many.
             let wish = |exactly: Option<f64>| exactly.map_or(count, |n| scaling.wanted(n, count));
-            let wanted = wish(of_requests).max(of_query.map_or(0, wish));
+            let each = scaling.requests;
+            let by = SizedBy::Requests { open: open.unwrap_or(0.0).round() as u64, each };
+            let of_requests = (wish(open.map(|open| open / f64::from(each))), by);
+            let of_query = scaling.measure.as_ref().map(|measure| {
+                let exactly = view.measured.get(name).map(|value| value / measure.target);
+                (wish(exactly), SizedBy::Query(exactly.map_or(count, |n| n.ceil() as u32)))
+            });
+            let of_latency = wishes.of_latency(view, record, now_ms).map(|(wish, by)| match wish {
+                Wish::For(wanted) => (scaling.within(wanted), by),
+                Wish::InVain => {
+                    let events = vec![Event::GrewInVain { job: name.clone(), count }];
+                    steps.push(Step { events, conditions: Vec::new(), changes: Vec::new() });
+                    (count, by)
+                }
+            });
+            let all = [of_requests].into_iter().chain(of_query).chain(of_latency);
+            let (wanted, by) = all.max_by_key(|(wanted, _)| *wanted).unwrap_or(of_requests);
             wishes.note(now_ms, wanted);
             let next = scaling.within(wishes.next(now_ms, count, wanted));
             if next == count {
                 continue;
             }
             let job = Job { count: next, ..record.job.clone() };
-            let event = Event::Resized {
-                job: name.clone(),
-                from: count,
-                to: next,
-                open: open.unwrap_or(0.0).round() as u64,
-                requests: scaling.requests,
-                measured: of_query.flatten().map(|exactly| exactly.ceil() as u64),
-            };
+            let event = Event::Resized { job: name.clone(), from: count, to: next, by };
             let key = keys::job(name);
             steps.push(Step {
                 events: vec![event],
@@ -201,7 +233,8 @@ mod tests {
     use crate::keyspace::Keys;
     use synod_base::Rng;
 
-    const SCALING: Scaling = Scaling { min: 2, max: 10, requests: 20, measure: None };
+    const SCALING: Scaling =
+        Scaling { min: 2, max: 10, requests: 20, latency_ms: None, measure: None };
 
     struct World {
         keys: Keys,
@@ -230,7 +263,11 @@ mod tests {
                 match open() {
                     Some(open) => {
                         let open = [("web".to_owned(), open)].into();
-                        self.keys.put(keys::load("p"), encode(&BalancerLoad { open }), 7);
+                        self.keys.put(
+                            keys::load("p"),
+                            encode(&BalancerLoad { open, ..BalancerLoad::default() }),
+                            7,
+                        );
                     }
                     None => self.keys.end(7),
                 }

@@ -8,6 +8,7 @@ use crate::route::{Route, route, without_port};
 use crate::rules::{ROUTES, Rules};
 use crate::service::Service;
 use crate::settings::{Clock, Settings};
+use crate::traffic::Traffic;
 use http::HeaderValue;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -297,11 +298,12 @@ impl Directory {
         self.services.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// How many requests are open at each service that has some.
-    pub fn open_requests(&self) -> BTreeMap<String, u32> {
+    /// What has happened since the last call, at each service where something has.
+    pub fn traffic(&self) -> BTreeMap<String, Traffic> {
         let services = self.services();
-        let open = services.iter().map(|(name, service)| (name.clone(), service.open()));
-        open.filter(|(_, open)| *open > 0).collect()
+        let all = services.iter().map(|(name, service)| (name, service.traffic()));
+        let busy = all.filter(|(_, traffic)| *traffic != Traffic::default());
+        busy.map(|(name, traffic)| (name.clone(), traffic)).collect()
     }
 
     /// The number of the table. It also grows from one life of the proxy to the next.

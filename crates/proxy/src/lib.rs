@@ -38,6 +38,7 @@ mod rules;
 mod service;
 mod settings;
 mod target;
+mod traffic;
 mod tunnel;
 
 pub use directory::Directory;
@@ -46,3 +47,4 @@ pub use registration::{Registrar, Registration, Reported};
 pub use resolve::Names;
 pub use rules::{Goal, ROUTES, route_key};
 pub use settings::{HashBy, Settings, Times};
+pub use traffic::Traffic;

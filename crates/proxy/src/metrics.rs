@@ -61,6 +61,24 @@ pub(crate) struct ServerCounters {
     pub responses: Responses,
     pub connection_errors: Counter,
     pub response_errors: Counter,
+    /// What [`ServerCounters::news`] has given in all.
+    given: [Counter; 2],
+}
+
+impl ServerCounters {
+    /// Requests since the last call, and those that failed.
+    pub fn news(&self) -> (u64, u64) {
+        let answered = self.responses.each().filter(|(class, _)| *class == "5xx");
+        let failed = answered.map(|(_, count)| count).sum::<u64>()
+            + self.connection_errors.get()
+            + self.response_errors.get();
+        let new = |all: u64, given: &Counter| {
+            let new = all.saturating_sub(given.get());
+            given.add(new);
+            new
+        };
+        (new(self.requests.get(), &self.given[0]), new(failed, &self.given[1]))
+    }
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use crate::metrics::{BOUNDS_US, ServiceCounters};
 use crate::refusal::{Failure, FailureKind};
 use crate::settings::Clock;
 use crate::target::{Target, host_port};
+use crate::traffic::{Traffic, about};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -36,9 +37,13 @@ pub(crate) struct Service {
 struct State {
     balancer: Balancer,
     targets: BTreeMap<EndpointId, Arc<Target>>,
+    /// Those whose version is a number, with that.
+    numbered: Vec<(u64, Arc<Target>)>,
     /// As the registry has them.
     instances: Vec<Instance>,
     events: VecDeque<(Instant, Event)>,
+    /// See [`Traffic::took`].
+    took: BTreeMap<u64, u64>,
 }
 
 impl Service {
@@ -46,8 +51,10 @@ impl Service {
         let state = State {
             balancer: Balancer::new(options, seed),
             targets: BTreeMap::new(),
+            numbered: Vec::new(),
             instances: Vec::new(),
             events: VecDeque::new(),
+            took: BTreeMap::new(),
         };
         let (name, state) = (name.to_owned(), Mutex::new(state));
         let seconds = Histogram::with_bounds(&BOUNDS_US);
@@ -96,14 +103,18 @@ impl Service {
             word: word(i, token),
         };
         let members = instances.iter().map(member).collect();
+        let number = |i: &Instance| Some((i.instance.clone(), i.record.version.parse().ok()?));
+        let numbers: BTreeMap<String, u64> = instances.iter().filter_map(number).collect();
         let now = self.clock.now();
         self.change(|state| {
+            state.numbered.clear();
             state.balancer.set(members, exclusive, now);
             let mut before = std::mem::take(&mut state.targets);
             let targets = state.balancer.endpoints(now).map(|e| {
                 let new = || Arc::new(Target::new(&e.member.name, &e.member.address, self.clock));
                 let target = before.remove(&e.id).unwrap_or_else(new);
                 target.rest(e.member.weight == 0);
+                state.numbered.extend(numbers.get(&e.member.name).map(|n| (*n, target.clone())));
                 (e.id, target)
             });
             state.targets = targets.collect();
@@ -150,9 +161,19 @@ impl Service {
         targets.iter().for_each(|target| target.sweep());
     }
 
-    /// How many requests are open.
-    pub fn open(&self) -> u32 {
-        self.lock().balancer.open()
+    /// What has happened since the last call.
+    pub fn traffic(&self) -> Traffic {
+        let mut state = self.lock();
+        let took = std::mem::take(&mut state.took);
+        let mut versions = BTreeMap::new();
+        for (version, target) in &state.numbered {
+            let (new, sum) = (target.counters.news(), versions.entry(*version).or_insert((0, 0)));
+            *sum = (sum.0 + new.0, sum.1 + new.1);
+        }
+        if versions.len() < 2 {
+            versions.clear();
+        }
+        Traffic { open: state.balancer.open(), took, versions }
     }
 
     /// What is shown of it.
@@ -265,7 +286,12 @@ impl Place {
             self.target.answers();
         }
         let now = self.service.clock.now();
-        self.service.change(|state| state.balancer.judge(self.id, now, outcome));
+        self.service.change(|state| {
+            if let Outcome::Answered(us @ 1..) | Outcome::Failed(us @ 1..) = outcome {
+                *state.took.entry(about(us)).or_default() += 1;
+            }
+            state.balancer.judge(self.id, now, outcome);
+        });
     }
 
     /// Returns when the instance is no longer the active one of a service that has only one.

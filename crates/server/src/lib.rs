@@ -2,6 +2,7 @@
 //! no members too (`synod proxy`, `synod worker`).
 
 pub mod addresses;
+mod balancer_load;
 mod beginning;
 mod cells;
 mod credentials;
@@ -14,7 +15,6 @@ mod monitor;
 mod node;
 pub mod notify;
 mod objects;
-mod open_requests;
 mod places;
 mod proxy;
 mod registrar;

@@ -2,7 +2,7 @@
 
 use crate::registrar::Registered;
 use crate::settings::Settings as NodeSettings;
-use crate::{Outcome, node, notify, open_requests};
+use crate::{Outcome, balancer_load, node, notify};
 use clap::Args;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::path::PathBuf;
@@ -170,7 +170,7 @@ async fn serve(args: ProxyArgs) -> Outcome {
     notify::ready();
     tokio::select! {
         () = directory.follow(&client) => {}
-        () = open_requests::tell(&client, &directory, &args.listen) => {}
+        () = balancer_load::tell(&client, &directory, &args.listen) => {}
         () = sweep => {}
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}

@@ -38,6 +38,10 @@ pub struct DeployArgs {
     /// With --count MIN..MAX: open requests that an instance is to have [default: 20]
     #[arg(long, value_name = "NUMBER")]
     requests: Option<u32>,
+    /// With --count MIN..MAX: 95 of 100 answers are to begin within this time, such as 200ms; 0s: the size
+    /// does not follow the latency
+    #[arg(long, value_parser = size::latency, value_name = "DURATION")]
+    latency: Option<u32>,
     /// With --count MIN..MAX: a query in PromQL for one number that the size is to follow, too
     #[arg(long, value_name = "PROMQL", requires = "target")]
     query: Option<String>,
@@ -164,7 +168,11 @@ impl DeployArgs {
             job.more.ports.push(Port { name: "http".into(), number: None });
         }
         let measure = measure(self.query.clone(), self.target)?;
-        job = sized(job, self.count, By { requests: self.requests, measure })?;
+        job = sized(
+            job,
+            self.count,
+            By { requests: self.requests, latency_ms: self.latency, measure },
+        )?;
         job.once = self.once.unwrap_or(job.once);
         job.check_path = self.check_path.clone().or(job.check_path);
         // A variable has one value, wherever that stands.
@@ -321,9 +329,8 @@ pub(super) async fn until_well(
 }
 
 fn in_words(name: &str, failed: &Failed, next: &str) -> String {
-    let Failed { version, task, node, why, stderr } = failed;
-    let mut words =
-        format!("version {version} of {name} is not well: {name}/{task} at {node}: {why}\n");
+    let Failed { version, stderr, .. } = failed;
+    let mut words = format!("version {version} of {name} is not well: {}\n", failed.words(name));
     if !stderr.is_empty() {
         words += &format!("  its last words:\n{}\n", show::printable_lines(stderr, "    "));
     }

@@ -465,7 +465,7 @@ pub(super) fn number<T: std::str::FromStr>(attribute: &Attribute) -> Outcome<T> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use synod_jobs::{More, Port, REQUESTS, Scaling, Strategy, Wishes};
+    use synod_jobs::{More, Port, Scaling, Strategy, Wishes};
     use synod_schedule::{Constraint, Test};
 
     fn is(attribute: &str, value: &str) -> Constraint {
@@ -608,6 +608,7 @@ job "shop" {
     scaling {
       min = 2
       max = 10
+      latency = "9ms"
     }
     task "web" {
       config { command = "web" }
@@ -617,10 +618,11 @@ job "shop" {
 }
 "#;
         let (job, said) = parse(text, true).expect("it is read");
+        let sizes = Scaling { min: 2, max: 10, requests: 20, latency_ms: Some(9), measure: None };
         let wanted = Job {
             command: vec!["web".into()],
             check_path: Some("/up".into()),
-            scaling: Some(Scaling { min: 2, max: 10, requests: REQUESTS, measure: None }),
+            scaling: Some(sizes),
             env_from: [("DB_URL".to_owned(), "shop/db-url".to_owned())].into(),
             more: More {
                 ports: vec![Port { name: "http".into(), number: None }],

@@ -47,17 +47,21 @@ pub(super) fn service(block: &Block, job: &mut Job, said: &mut Notes) -> Outcome
 }
 
 pub(super) fn scaling(block: &Block) -> Outcome<Scaling> {
-    let mut scaling = Scaling { min: 1, max: 0, requests: REQUESTS, measure: None };
+    let mut scaling =
+        Scaling { min: 1, max: 0, requests: REQUESTS, latency_ms: None, measure: None };
     let (mut query, mut target) = (None, None);
     for structure in block.body.iter() {
         match structure {
             Structure::Attribute(a) if a.key() == "min" => scaling.min = number(a)?,
             Structure::Attribute(a) if a.key() == "max" => scaling.max = number(a)?,
             Structure::Attribute(a) if a.key() == "requests" => scaling.requests = number(a)?,
+            Structure::Attribute(a) if a.key() == "latency" => {
+                scaling.latency_ms = Some(super::size::latency(&text(a)?)?);
+            }
             Structure::Attribute(a) if a.key() == "query" => query = Some(text(a)?),
             Structure::Attribute(a) if a.key() == "target" => target = Some(number(a)?),
             other => {
-                let known = ["min", "max", "requests", "query", "target"];
+                let known = ["min", "max", "requests", "latency", "query", "target"];
                 return Err(unknown(other, "scaling", &known));
             }
         }

@@ -119,6 +119,7 @@ fn job_json(view: &View, known: &Known<JobRecord>) -> Value {
         "why": view.why(known).as_ref().map(why_json),
         "rollout": job.job.stays.then_some(&job.rollout),
         "open_requests": job.job.scaling.as_ref().and_then(|_| view.open_requests(&job.job.name)),
+        "latency": job.job.scaling.as_ref().and_then(|_| view.latency(&job.job.name)),
     })
 }
 
@@ -160,12 +161,19 @@ pub(super) fn job(connect: &Connect, view: &View, name: &str) -> Outcome {
         1 => println!("  it needs {}", job.job.needs()),
         count => println!("  each of its {count} tasks needs {}", job.job.needs()),
     }
-    if let Some(Scaling { min, max, requests, measure }) = &job.job.scaling {
+    if let Some(Scaling { min, max, requests, latency_ms, measure }) = &job.job.scaling {
         let open = match view.open_requests(name) {
             Some(open) => format!("{} are open", open.round()),
             None => "no balancer tells of any, so it does not shrink".into(),
         };
         println!("  {min} to {max} instances, each for {requests} open requests: {open}");
+        if let Some(target) = latency_ms {
+            let is = match view.latency(name).filter(|seen| seen.per_s > 0.0) {
+                Some(seen) => format!("they take {} ms", seen.p95_ms.round()),
+                None => "there are too few to say".into(),
+            };
+            println!("  95 of 100 answers are to take {target} ms at most: {is}");
+        }
         if let Some(Measure { query, target }) = measure {
             let gives = match view.measured.get(name) {
                 Some(value) => format!("gives {value}"),

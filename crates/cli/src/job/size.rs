@@ -21,11 +21,20 @@ pub(super) fn count(text: &str) -> Outcome<Count> {
     read.map_err(|_| format!("{text:?} is no number, and not MIN..MAX such as 2..10"))
 }
 
+/// A latency, ms.
+pub(super) fn latency(text: &str) -> Outcome<u32> {
+    let time = humantime::parse_duration(text).ok();
+    let ms = time.and_then(|time| u32::try_from(time.as_nanos().div_ceil(1_000_000)).ok());
+    ms.ok_or_else(|| format!("{text:?} is no latency such as 200ms or 2s"))
+}
+
 /// What a size follows, as far as it is said.
 #[derive(Clone, Default, Debug)]
 pub(super) struct By {
     /// Open requests for each instance.
     pub requests: Option<u32>,
+    /// The latency that it may have, ms; 0: any.
+    pub latency_ms: Option<u32>,
     /// A query, and how much for each instance.
     pub measure: Option<Measure>,
 }
@@ -35,9 +44,9 @@ pub(super) fn sized(job: Job, count: Option<Count>, by: By) -> Outcome<Job> {
     let range = match (count, &job.scaling) {
         (Some(Count::Between(min, max)), _) => Some((min, max)),
         (None, Some(was)) => Some((was.min, was.max)),
-        _ if by.requests.is_some() || by.measure.is_some() => {
+        _ if by.requests.is_some() || by.latency_ms.is_some() || by.measure.is_some() => {
             return Err(
-                "--requests and --query count when the size follows them: say --count MIN..MAX, too"
+                "--requests, --latency and --query count when the size follows them: say --count MIN..MAX, too"
                     .into(),
             );
         }
@@ -46,7 +55,15 @@ pub(super) fn sized(job: Job, count: Option<Count>, by: By) -> Outcome<Job> {
     let scaling = range.map(|(min, max)| {
         let was = job.scaling.clone();
         let requests = by.requests.or(was.as_ref().map(|was| was.requests)).unwrap_or(REQUESTS);
-        Scaling { min, max, requests, measure: by.measure.or(was.and_then(|was| was.measure)) }
+        let latency_ms = by.latency_ms.or(was.as_ref().and_then(|was| was.latency_ms));
+        let latency_ms = latency_ms.filter(|ms| *ms > 0);
+        Scaling {
+            min,
+            max,
+            requests,
+            latency_ms,
+            measure: by.measure.or(was.and_then(|was| was.measure)),
+        }
     });
     if let Some(scaling) = scaling.as_ref().filter(|scaling| scaling.min > scaling.max) {
         return Err(format!("{}..{}: the smaller number comes first", scaling.min, scaling.max));
@@ -69,13 +86,23 @@ mod tests {
         assert!(["", "..", "2..", "x", "-1", "2...4"].iter().all(|bad| count(bad).is_err()));
         let scaled =
             sized(Job::default(), Some(Count::Between(2, 10)), By::default()).expect("it scales");
-        let usual = Scaling { min: 2, max: 10, requests: REQUESTS, measure: None };
+        let usual =
+            Scaling { min: 2, max: 10, requests: REQUESTS, latency_ms: None, measure: None };
         assert_eq!((scaled.count, scaled.scaling.clone()), (2, Some(usual.clone())));
         let five = || By { requests: Some(5), ..By::default() };
         // It has grown, and stays as it is.
         let grown = sized(Job { count: 7, ..scaled }, None, five()).expect("it scales");
         let scaling = grown.scaling.clone();
         assert_eq!((grown.count, scaling), (7, Some(Scaling { requests: 5, ..usual })));
+        let with = |job: &Job, text: Option<&str>| {
+            let by =
+                By { latency_ms: text.map(|text| latency(text).expect("a time")), ..By::default() };
+            sized(job.clone(), None, by).expect("it scales")
+        };
+        let fast = with(&grown, Some("0.2s"));
+        assert_eq!(fast.scaling.as_ref().and_then(|scaling| scaling.latency_ms), Some(200));
+        assert_eq!((with(&fast, None), with(&fast, Some("0s"))), (fast, grown.clone()));
+        assert!(["200", "fast", "-1s", "100d"].iter().all(|bad| latency(bad).is_err()));
         let fixed = sized(grown, Some(Count::Fixed(3)), By::default()).expect("it has three");
         assert_eq!((fixed.count, &fixed.scaling), (3, &None));
         assert!(sized(fixed.clone(), None, five()).is_err());

@@ -170,7 +170,7 @@ fn left(cluster: &Cluster) -> Vec<PathBuf> {
 
 #[test]
 fn an_image_runs_as_a_service_and_is_updated() {
-    let (cluster, docker) = (with_runc(3), Docker::start());
+    let (mut cluster, docker) = (with_runc(3), Docker::start());
     let (at, registry) = (cluster.endpoints(), docker.login(&cluster));
     let web = |version: &str| {
         let lines = format!(
@@ -206,7 +206,16 @@ fn an_image_runs_as_a_service_and_is_updated() {
         ports.filter_map(|address| get(address).ok()).map(|said| said.trim().to_owned()).collect()
     };
     until("the first version", || answers() == ["1 33", "1 33", "1 33"]);
+    // A node that restarts finds its container, and leaves it alone.
+    let containers = left(&cluster);
+    cluster.signal(1, "-TERM");
+    assert!(cluster.wait_end(1, std::time::Duration::from_secs(15)), "it does not end");
+    cluster.spawn(1);
+    until("its instance", || cluster.log(1).contains("goes on at n1"));
     web("2");
+    until("all three", || answers() == ["1 33", "1 33", "1 33"]);
+    let sorted = |all: Vec<PathBuf>| std::collections::BTreeSet::from_iter(all);
+    assert_eq!(sorted(left(&cluster)), sorted(containers));
     // The name stands for another image now, and what runs is what ran.
     docker.does(&["tag", &format!("{registry}/shop:2"), &format!("{registry}/shop:1")]);
     docker.does(&["push", &format!("{registry}/shop:1")]);

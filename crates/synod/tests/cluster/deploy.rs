@@ -12,16 +12,19 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 /// Takes a moment for each answer, which has its version, its node and its process. It ends at once
-/// when it is asked to, whatever it has to do.
+/// when it is asked to, whatever it has to do. The version `broken` passes only its checks, and `serial`
+/// answers one request at a time.
 const WEB: &str = "
-import http.server, os, sys, time
+import contextlib, http.server, os, sys, threading, time
+turn = threading.Lock() if sys.argv[1] == 'serial' else contextlib.nullcontext()
 class Web(http.server.BaseHTTPRequestHandler):
     protocol_version = 'HTTP/1.1'
     def do_GET(self):
         self.rfile.read(int(self.headers.get('Content-Length') or 0))
-        time.sleep(1.5 if 'slow' in self.path else 0.05)
+        with contextlib.nullcontext() if self.path == '/up' else turn:
+            time.sleep(1.5 if 'slow' in self.path else 0.05)
         said = ' '.join([sys.argv[1], os.environ['SYNOD_NODE'], str(os.getpid())]).encode()
-        self.send_response(200)
+        self.send_response(500 if sys.argv[1] == 'broken' and self.path != '/up' else 200)
         self.send_header('Content-Length', str(len(said)))
         self.end_headers()
         self.wfile.write(said)
@@ -68,17 +71,21 @@ fn load(front: &str, path: &str, stop: &AtomicBool, answered: &AtomicUsize) -> V
 
 /// Three nodes that run jobs, and a balancer in front of them.
 fn served() -> (Cluster, String, Proxy) {
+    served_by(3)
+}
+
+fn served_by(nodes: usize) -> (Cluster, String, Proxy) {
     let mut ports = free_ports(15);
     let front = format!("127.0.0.1:{}", ports.remove(0));
     let pages = format!("127.0.0.1:{}", ports.remove(0));
     let dns = format!("127.0.0.1:{}", ports.remove(0));
     let (first, last) = (ports.iter().min().expect("ports"), ports.iter().max().expect("ports"));
     let offer = format!("ports={first}-{last}");
-    let cluster = Cluster::with_settings(3, &["--jobs", "--job-offer", &offer]);
+    let cluster = Cluster::with_settings(nodes, &["--jobs", "--job-offer", &offer]);
     let at = cluster.endpoints();
     let mut proxy = synod(&at, &["proxy", "--listen", &front, "--pages", &pages, "--dns", &dns]);
     let proxy = proxy.stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(Proxy);
-    until("three nodes", || text(&run(&at, &["job", "nodes"]).stdout).lines().count() == 3);
+    until("all nodes", || text(&run(&at, &["job", "nodes"]).stdout).lines().count() == nodes);
     (cluster, front, proxy.expect("it starts"))
 }
 
@@ -225,6 +232,123 @@ job "shop" {{
     assert!(text(&unknown.stderr).contains("job nodes"), "{unknown:?}");
 }
 
+/// Its checks cannot tell either of these: the balancer does.
+#[test]
+fn a_service_goes_by_the_errors_and_the_latency_of_its_answers() {
+    let (cluster, front, _proxy) = served();
+    let at = cluster.endpoints();
+    well(&deploy(&at, "serial", &[]));
+    let get = || try_http(&front, "GET", "/web/", "", b"").map_or(String::new(), |got| got.1);
+    until("an answer", || get().starts_with("serial "));
+    let before = get();
+    let explained = || well(&run(&at, &["explain", "job", "web"]));
+
+    let (stop, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
+    std::thread::scope(|scope| {
+        let _stops = Stops(&stop);
+        (0..6).for_each(|_| drop(scope.spawn(|| load(&front, "/web/", &stop, &answered))));
+        let broken = deploy(&at, "broken", &[]);
+        let why = text(&broken.stderr);
+        assert_eq!(broken.status.code(), Some(1), "{why}");
+        assert!(why.contains("requests to it failed, and 0 of"), "{why}");
+        let told = explained();
+        assert!(told.contains("version 2 was given up") && told.contains("to version 1"), "{told}");
+        until("the same process", || (0..4).all(|_| get() == before));
+
+        let sized = ["deploy", "web", "--count", "1..2", "--latency", "100ms"];
+        well(&run(&at, &sized));
+        until("its latency", || explained().contains("100 ms at most: they take"));
+        let logs = || (0..3).map(|node| cluster.log(node)).collect::<String>();
+        until("it grows", || logs().contains("2 instances, not 1: its latency is"));
+        until("the second instance", || get() != before && get().starts_with("serial "));
+    });
+}
+
+/// Ends the load, also when the test fails.
+struct Stops<'a>(&'a AtomicBool);
+
+impl Drop for Stops<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, SeqCst);
+    }
+}
+
+fn runs(pid: &str) -> bool {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    !pid.is_empty() && !stat.is_empty() && !stat.contains(") Z ")
+}
+
+/// The process that answers for a service; empty: none does.
+fn process_of(front: &str, service: &str) -> String {
+    match try_http(front, "GET", &format!("/{service}/"), "", b"") {
+        Ok((200, said)) => said.rsplit(' ').next().unwrap_or_default().to_owned(),
+        _ => String::new(),
+    }
+}
+
+/// Waits until a process answers for a service, and not this one.
+fn next_process(front: &str, service: &str, than: &str) -> String {
+    let found = std::cell::RefCell::new(String::new());
+    until(service, || {
+        found.replace(process_of(front, service));
+        runs(&found.borrow()) && *found.borrow() != than
+    });
+    found.into_inner()
+}
+
+/// The only node of a cluster is stopped and killed. The balancer has its table, and the service goes on.
+#[test]
+fn a_service_runs_on_while_its_node_restarts() {
+    let (mut cluster, front, _proxy) = served_by(1);
+    let at = cluster.endpoints();
+    well(&deploy(&at, "v1", &[]));
+    // Each of its runs holds a lock on a file, or leaves word that another has that.
+    let (lock, twice) = (cluster.folder().join("lock"), cluster.folder().join("twice"));
+    let alone = "flock -n 9 || touch \"$1\"; exec python3 -c \"$2\" v1";
+    let alone = format!("exec 9>\"$0\"; {alone}");
+    let files = [&lock, &twice].map(|file| file.to_str().expect("a path"));
+    let once = ["deploy", "alone", "--once", "--command", "sh", "-c", &alone];
+    well(&run(&at, &[&once[..], &files, &[WEB]].concat()));
+    let (web, mut alone) = (next_process(&front, "web", ""), next_process(&front, "alone", ""));
+
+    let (stop, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
+    std::thread::scope(|scope| {
+        let stops = Stops(&stop);
+        let client = scope.spawn(|| load(&front, "/web/", &stop, &answered));
+        for (round, signal) in ["-TERM", "-KILL"].into_iter().enumerate() {
+            cluster.signal(0, signal);
+            assert!(cluster.wait_end(0, Duration::from_secs(15)), "it does not end");
+            // Without a node nobody says that it may go on.
+            until("the end of what runs once", || !runs(&alone));
+            cluster.spawn(0);
+            cluster.wait_node(0);
+            alone = next_process(&front, "alone", &alone);
+            assert_eq!(cluster.log(0).matches("web/0 goes on at n0").count(), round + 1);
+        }
+        // Longer than any session lasts that nobody renews.
+        std::thread::sleep(Duration::from_secs(8));
+        drop(stops);
+        assert_eq!(client.join().expect("a client"), Vec::<String>::new(), "of {answered:?}");
+    });
+    assert_eq!(process_of(&front, "web"), web);
+    assert!(!twice.exists(), "two ran at once");
+
+    // What has ended while its node was away is heard of.
+    cluster.kill(0);
+    let kill = std::process::Command::new("kill").args(["-USR1", &web]).status();
+    assert!(kill.is_ok_and(|status| status.success()));
+    until("its end", || !runs(&web));
+    cluster.spawn(0);
+    cluster.wait_node(0);
+    let web = next_process(&front, "web", &web);
+    let status = well(&run(&at, &["job", "status", "web"]));
+    assert!(status.contains("ended by signal 10") && !status.contains("lost"), "{status}");
+
+    cluster.signal(0, "-INT");
+    assert!(cluster.wait_end(0, Duration::from_secs(15)), "it does not end");
+    assert!(!runs(&web), "an interrupt ends all");
+}
+
 /// Two of three nodes stand still for longer than any session lasts.
 #[test]
 fn without_a_quorum_a_service_goes_on_and_what_runs_once_ends() {
@@ -232,13 +356,7 @@ fn without_a_quorum_a_service_goes_on_and_what_runs_once_ends() {
     let at = cluster.endpoints();
     well(&deploy(&at, "v1", &["--count", "3"]));
     well(&run(&at, &["deploy", "alone", "--once", "--command", "python3", "-c", WEB, "v1"]));
-    let process = || {
-        let said = try_http(&front, "GET", "/alone/", "", b"").map_or(String::new(), |got| got.1);
-        said.rsplit(' ').next().unwrap_or_default().to_owned()
-    };
-    let of_alone = process();
-    let runs = |pid: &str| !pid.is_empty() && std::path::Path::new("/proc").join(pid).exists();
-    assert!(runs(&of_alone), "{of_alone}");
+    let of_alone = next_process(&front, "alone", "");
     let get = || try_http(&front, "GET", "/web/", "", b"").map_or(String::new(), |got| got.1);
     let seen = || -> BTreeSet<String> { (0..9).map(|_| get()).collect() };
     until("all three", || seen().len() == 3);
@@ -263,13 +381,11 @@ fn without_a_quorum_a_service_goes_on_and_what_runs_once_ends() {
     // The same processes.
     until("all three", || seen().len() == 3);
     assert_eq!(seen(), before);
-    until("another process", || {
-        let pid = process();
-        pid != of_alone && runs(&pid)
-    });
+    next_process(&front, "alone", &of_alone);
 }
 
-/// A worker is told to go on with the program that is installed now. What runs there does not notice.
+/// A worker goes on with the program that is installed now, or is killed and started again. What runs there
+/// does not notice, unless the worker is away for too long.
 #[test]
 fn tasks_run_on_while_their_worker_is_updated() {
     let cluster = Cluster::start(1);
@@ -280,15 +396,23 @@ fn tasks_run_on_while_their_worker_is_updated() {
     let listen = format!("127.0.0.1:{}", ports[1]);
     let offer = format!("ports={}-{}", ports[4], ports[5]);
     let (pages, dns) = (format!("127.0.0.1:{}", ports[3]), format!("127.0.0.1:{}", ports[2]));
-    let folder = cluster.folder().with_extension("worker");
+    let folder = cluster.folder().join("worker");
     std::fs::create_dir_all(&folder).expect("a folder");
     let log = folder.join("log");
     let worker =
         ["worker", "--name", "w", "--listen", &listen, "--job-offer", &offer, "--data-dir"];
-    let mut worker = synod(&at, &worker);
-    worker.arg(&folder).stdout(Stdio::null());
-    worker.stderr(std::fs::File::create(&log).expect("a file"));
-    let worker = worker.spawn().map(Proxy).expect("it starts");
+    let start = || {
+        let log = std::fs::File::options().create(true).append(true).open(&log).expect("a file");
+        let mut worker = synod(&at, &worker);
+        worker.arg(&folder).stdout(Stdio::null()).stderr(log).spawn().map(Proxy).expect("it starts")
+    };
+    let told = || std::fs::read_to_string(&log).unwrap_or_default();
+    let signal = |worker: &Proxy, signal: &str| {
+        let sent =
+            std::process::Command::new("kill").args([signal, &worker.0.id().to_string()]).status();
+        assert!(sent.is_ok_and(|status| status.success()));
+    };
+    let mut worker = start();
     let mut proxy = synod(&at, &["proxy", "--listen", &front, "--pages", &pages, "--dns", &dns]);
     let _proxy = proxy.stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(Proxy);
     until("the worker", || text(&run(&at, &["job", "nodes"]).stdout).starts_with("w "));
@@ -304,16 +428,19 @@ fn tasks_run_on_while_their_worker_is_updated() {
     let command =
         ["job", "run", "--name", "batch", "--cores", "0.1", "--command", "sh", "-c", &script];
     std::thread::scope(|scope| {
+        let _stops = Stops(&stop);
         let client = scope.spawn(|| load(&front, "/web/", &stop, &answered));
         let batch = scope.spawn(|| run(&at, &command));
         until("its output", || text(&run(&at, &["job", "logs", "batch"]).stdout) == "begins\n");
-        let pid = worker.0.id().to_string();
         for round in 1..3 {
-            let renew = std::process::Command::new("kill").args(["-USR2", &pid]).status();
-            assert!(renew.is_ok_and(|status| status.success()));
-            let told = || std::fs::read_to_string(&log).unwrap_or_default();
-            until("another program", || told().matches("tasks run on").count() == round);
-            until("it takes jobs", || told().matches("ready for jobs").count() == round + 1);
+            if round == 1 {
+                signal(&worker, "-USR2");
+            } else {
+                signal(&worker, "-KILL");
+                worker.0.wait().expect("its end");
+                worker = start();
+            }
+            until("both tasks", || told().matches("goes on at w").count() == 2 * round);
             // Longer than any session lasts that nobody renews.
             std::thread::sleep(Duration::from_secs(8));
         }
@@ -327,7 +454,29 @@ fn tasks_run_on_while_their_worker_is_updated() {
     let status = text(&run(&at, &["job", "status", "batch"]).stdout);
     assert!(!status.contains("lost"), "{status}");
     // It is looked after as before.
+    let first = process_of(&front, "web");
     well(&run(&at, &["job", "restart", "web"]));
-    until("another process", || get() != before && get().starts_with("v1 w "));
-    well(&run(&at, &["job", "stop", "web"]));
+    until("the end of the update", || {
+        text(&run(&at, &["service", "list", "web"]).stdout).matches("@w").count() == 1
+    });
+    let second = next_process(&front, "web", &first);
+
+    let other = ["worker", "--name", "x", "--listen", "127.0.0.1:0", "--data-dir"];
+    let other = synod(&at, &other).arg(&folder).output().expect("it runs");
+    assert!(text(&other.stderr).contains("another process runs jobs in"), "{other:?}");
+
+    signal(&worker, "-TERM");
+    worker.0.wait().expect("its end");
+    let grants = || well(&run(&at, &["get", "--prefix", "synod/job/grant/"]));
+    assert!(grants().contains("web/0"), "its place waits for the worker");
+    until("its place is lost", || grants().is_empty());
+    assert!(runs(&second));
+    let worker = start();
+    until("its end", || !runs(&second) && told().contains("was away for too long"));
+    let third = next_process(&front, "web", &second);
+
+    // Nobody can find it without the worker's folder.
+    drop(worker);
+    std::fs::remove_dir_all(&folder).expect("removed");
+    until("its end", || !runs(&third));
 }

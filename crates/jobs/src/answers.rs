@@ -1,0 +1,177 @@
+//! Whether the new version of a service fails more requests than the old one: a function of what the
+//! balancers have counted while both served. What makes both fail, a database say, is no reason to go back.
+
+use crate::{JobRecord, View};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use synod_base::planted;
+
+/// Fewer failures show nothing. A balancer sends an instance nothing more after so many in a row.
+const FAILED_MIN: u64 = 5;
+/// Nor does a share of failures that is larger by less.
+const MORE_MIN: f64 = 0.01;
+/// By how many standard errors the shares differ when that is no chance, though it is looked at again
+/// and again; and when it may not be.
+const SURE: f64 = 4.0;
+const DOUBT: f64 = 2.0;
+
+/// Requests that were sent to the instances of one version.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Answers {
+    /// All of them.
+    pub requests: u64,
+    /// Those with a status from 500 to 599, or without a whole answer.
+    pub failed: u64,
+}
+
+impl Answers {
+    /// Both together.
+    pub fn and(self, other: Answers) -> Answers {
+        let requests = self.requests.saturating_add(other.requests);
+        Answers { requests, failed: self.failed.saturating_add(other.failed) }
+    }
+
+    fn share(self) -> f64 {
+        (self.failed as f64 / self.requests.max(1) as f64).min(1.0)
+    }
+}
+
+/// The version that an update brings, beside the one before.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Compared {
+    new: Answers,
+    old: Answers,
+    old_version: u64,
+}
+
+impl Compared {
+    /// By how many standard errors the new version's share of failures is larger.
+    fn worse_by(&self) -> f64 {
+        let more = self.new.share() - self.old.share();
+        if more < MORE_MIN || self.new.requests == 0 || self.old.requests == 0 {
+            return 0.0;
+        }
+        if planted("answers: chance counts") {
+            return SURE;
+        }
+        let both = self.new.and(self.old).share();
+        let few = 1.0 / self.new.requests as f64 + 1.0 / self.old.requests as f64;
+        more / (both * (1.0 - both) * few).sqrt()
+    }
+
+    /// Whether the new version is a bad one.
+    pub fn is_bad(&self) -> bool {
+        self.new.failed >= FAILED_MIN && self.worse_by() >= SURE
+    }
+
+    /// Whether more requests should show what it is.
+    pub fn is_in_doubt(&self) -> bool {
+        self.worse_by() >= DOUBT && !planted("answers: nobody waits for more")
+    }
+}
+
+impl fmt::Display for Compared {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Compared { new, old, old_version } = self;
+        write!(
+            f,
+            "{} of {} requests to it failed, and {} of {} to version {old_version}",
+            new.failed, new.requests, old.failed, old.requests
+        )
+    }
+}
+
+impl View {
+    /// What all balancers have seen of a service's update, if one is under way.
+    pub(crate) fn compared(&self, job: &JobRecord) -> Option<Compared> {
+        let old_version = job.rollout.before.as_ref().filter(|_| job.rollout.open)?.number;
+        let of = |version: u64| {
+            let all = self.loads.values().filter_map(|load| load.record.answers.get(&job.job.name));
+            all.filter_map(|all| all.get(&version))
+                .fold(Answers::default(), |sum, one| sum.and(*one))
+        };
+        Some(Compared { new: of(job.rollout.version), old: of(old_version), old_version })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::records::encode;
+    use crate::rollouts::{World, job};
+    use crate::{BalancerLoad, Event, Failed, keys};
+    use std::collections::BTreeMap;
+    use synod_base::Rng;
+
+    /// Updates two instances while two balancers send each of them a request every so many moments. So
+    /// many of a hundred fail at the old version and at the new one. Gives why the new one was given up.
+    fn update(seed: u64, every: u64, percent: [u64; 2]) -> Option<Failed> {
+        let (mut world, rng) = (World::new(), &mut Rng::new(seed));
+        world.deploy(&job("v1", 2), false);
+        world.settle();
+        world.deploy(&job("v2", 2), false);
+        let mut counted = [BTreeMap::<u64, Answers>::new(), BTreeMap::new()];
+        for moment in 0..1_000 {
+            assert!(world.step() >= 2, "an instance is missing");
+            let view = world.keys.view();
+            if !view.jobs["web"].record.rollout.open {
+                break;
+            }
+            let serves = |task: u32| view.task("web", task).is_some_and(|t| t.healthy_ms.is_some());
+            let serving = view.grants.iter().filter(|((.., task), _)| serves(*task));
+            let versions: Vec<u64> = serving.map(|(_, grant)| grant.record.version).collect();
+            if moment % every != 0 || !versions.contains(&1) || !versions.contains(&2) {
+                continue;
+            }
+            for (balancer, counted) in counted.iter_mut().enumerate() {
+                for version in &versions {
+                    let failed = u64::from(rng.below(100) < percent[*version as usize - 1]);
+                    let sum = counted.entry(*version).or_default();
+                    *sum = sum.and(Answers { requests: 1, failed });
+                }
+                let answers = [("web".to_owned(), counted.clone())].into();
+                let load = BalancerLoad { answers, ..BalancerLoad::default() };
+                world.keys.put(keys::load(&balancer.to_string()), encode(&load), 7);
+            }
+        }
+        world.settle();
+        let failed = world.record().rollout.failed;
+        assert_eq!(world.commands(), [if failed.is_some() { "v1" } else { "v2" }; 2]);
+        let returned = world.events.iter().any(|event| matches!(event, Event::Returns { .. }));
+        assert_eq!(returned, failed.is_some());
+        failed
+    }
+
+    #[test]
+    fn a_version_with_more_errors_goes() {
+        for percent in [[0, 100], [0, 40], [30, 100]] {
+            let failed = update(1, 1, percent).expect("it is given up");
+            assert!(failed.version == 2 && failed.why.contains("to version 1"), "{failed:?}");
+        }
+    }
+
+    #[test]
+    fn an_update_waits_for_the_few_requests_that_there_are() {
+        assert!(update(1, 40, [0, 100]).is_some());
+    }
+
+    #[test]
+    fn errors_that_both_versions_have_change_nothing() {
+        for (seed, percent) in [[0, 0], [100, 100], [50, 10]].into_iter().enumerate() {
+            assert_eq!(update(seed as u64, 1, percent), None, "{percent:?}");
+        }
+        for seed in 0..10 {
+            assert_eq!(update(seed, 1, [20, 20]), None, "seed {seed}");
+        }
+    }
+
+    #[cfg(feature = "planted")]
+    #[test]
+    fn planted_bugs_are_found() {
+        let bugs: [(&str, fn()); 2] = [
+            ("answers: chance counts", errors_that_both_versions_have_change_nothing),
+            ("answers: nobody waits for more", an_update_waits_for_the_few_requests_that_there_are),
+        ];
+        bugs.into_iter().for_each(crate::keyspace::finds);
+    }
+}

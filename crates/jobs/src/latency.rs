@@ -1,0 +1,236 @@
+//! How many instances a service needs to answer in time: a function of what its balancers tell, and of
+//! what earlier changes of its size have done. Latency does not say how many are missing, so it is tried.
+//!
+//! **Invariants**
+//! - It grows again only if the last step has helped, or there are more requests. So a slow database
+//!   costs one step.
+//! - It does not shrink to a size at which each instance would have as many requests as were too many.
+
+use crate::View;
+use serde::{Deserialize, Serialize};
+use synod_base::planted;
+
+/// A size is judged when all instances have been well for so long, and it was too slow or fast enough all
+/// that time. That is longer than balancers remember answers, so one hiccup changes nothing.
+const STEADY_MS: u64 = 20_000;
+/// A step is this part of the instances, so that it shows in a large service, too.
+const STEP_PART: u32 = 4;
+/// Differences of less than a tenth are taken for chance.
+const SLACK: f64 = 0.1;
+/// How long it is remembered what was too much for an instance: requests change, and so do machines.
+const REMEMBERED_MS: u64 = 6 * 3_600_000;
+
+/// How a service has answered lately.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Debug, Default)]
+pub struct Latency {
+    /// 95 of 100 answers began within that time, ms.
+    pub p95_ms: f64,
+    /// Answers a second.
+    pub per_s: f64,
+}
+
+impl View {
+    /// What all balancers have seen of a service, each by its share of the answers; `None`: none tells.
+    pub fn latency(&self, service: &str) -> Option<Latency> {
+        let told = self.loads.values().filter_map(|load| load.record.latency.get(service));
+        let told = told.filter(|one| one.per_s > 0.0 && one.p95_ms >= 0.0);
+        let (ms, per_s) =
+            told.fold((0.0, 0.0), |(ms, all), one| (ms + one.p95_ms * one.per_s, all + one.per_s));
+        let p95_ms = if per_s > 0.0 { ms / per_s } else { 0.0 };
+        (!self.loads.is_empty()).then_some(Latency { p95_ms, per_s })
+    }
+}
+
+/// What a service's latency asks for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Wish {
+    /// So many instances.
+    For(u32),
+    /// No more than it has: it has just turned out that they do not help.
+    InVain,
+}
+
+/// A step to more instances.
+#[derive(Clone, Copy)]
+struct Tried {
+    /// How many there were, and how they answered.
+    count: u32,
+    seen: Latency,
+    in_vain: bool,
+}
+
+/// What the scheduler has learnt of one version of a service.
+#[derive(Default)]
+pub(crate) struct Trials {
+    /// Its size and whether it is too slow, and since when that is so.
+    steady: ((u32, bool), u64),
+    tried: Option<Tried>,
+    /// Answers a second that were too many for an instance, and until when that counts.
+    too_many: Option<(f64, u64)>,
+}
+
+impl Trials {
+    /// `seen`: `None` if nobody tells, or not all of its `count` instances are well.
+    pub fn wish(&mut self, now_ms: u64, target_ms: u32, count: u32, seen: Option<Latency>) -> Wish {
+        let Some(seen) = seen else {
+            self.steady = Default::default();
+            return Wish::For(count);
+        };
+        let is_slow = seen.p95_ms > f64::from(target_ms);
+        if self.steady.0 != (count, is_slow) {
+            self.steady = ((count, is_slow), now_ms);
+        }
+        if now_ms < self.steady.1.saturating_add(STEADY_MS) {
+            return Wish::For(count);
+        }
+        if let Some(tried) = self.tried.take().filter(|tried| tried.count < count) {
+            // Instances that have too much to do show it by more answers first.
+            let helped = !is_slow
+                || seen.p95_ms < tried.seen.p95_ms * (1.0 - SLACK)
+                || seen.per_s > tried.seen.per_s * (1.0 + SLACK)
+                || planted("latency: more always helps");
+            if !helped {
+                self.tried = Some(Tried { in_vain: true, ..tried });
+                return if tried.in_vain { Wish::For(count) } else { Wish::InVain };
+            }
+            if !tried.in_vain && !planted("latency: what was too much is forgotten") {
+                let each = tried.seen.per_s / f64::from(tried.count);
+                self.too_many = Some((each, now_ms.saturating_add(REMEMBERED_MS)));
+            }
+        }
+        let step = count.div_ceil(STEP_PART);
+        if is_slow {
+            self.tried = Some(Tried { count, seen, in_vain: false });
+            return Wish::For(count + step);
+        }
+        let known = self.too_many.filter(|(_, until_ms)| now_ms < *until_ms);
+        let least =
+            known.map_or(0, |(each, _)| (seen.per_s / (each * (1.0 - SLACK))).ceil() as u32);
+        Wish::For(least.clamp(count - step, count))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::records::encode;
+    use crate::rollouts::{World, job};
+    use crate::size::Sizes;
+    use crate::{BalancerLoad, Event, Job, Scaling, keys};
+    use synod_base::Rng;
+
+    const TARGET_MS: u32 = 200;
+    /// Requests a second that an instance can answer.
+    const ABLE: f64 = 50.0;
+
+    /// A service whose instances are queues, with the whole scheduler.
+    struct Shop {
+        world: World,
+        sizes: Sizes,
+        rng: Rng,
+        counts: Vec<u32>,
+        p95_ms: f64,
+    }
+
+    impl Shop {
+        fn new(seed: u64) -> Shop {
+            let mut world = World::new();
+            let latency_ms = Some(TARGET_MS);
+            let scaling =
+                Some(Scaling { min: 2, max: 30, requests: 20, latency_ms, measure: None });
+            world.deploy(&Job { scaling, ..job("v1", 2) }, false);
+            world.settle();
+            Shop {
+                world,
+                sizes: Sizes::default(),
+                rng: Rng::new(seed),
+                counts: vec![2],
+                p95_ms: 0.0,
+            }
+        }
+
+        fn count(&self) -> u32 {
+            self.counts[self.counts.len() - 1]
+        }
+
+        /// About so many requests come each second, and each waits so long for a database.
+        fn load(&mut self, minutes: u64, per_s: f64, database_ms: f64) {
+            for _ in 0..minutes * 12 {
+                self.world.now += 5_000;
+                let mut about = |number: f64| number * (0.97 + self.rng.below(60) as f64 / 1_000.0);
+                let (per_s, own_ms) = (about(per_s), about(60.0));
+                let able = ABLE * f64::from(self.count());
+                // Clients give up at some time.
+                self.p95_ms = database_ms + own_ms / (1.0 - per_s / able).max(0.02);
+                let seen = Latency { p95_ms: self.p95_ms, per_s: per_s.min(able) };
+                let load =
+                    BalancerLoad { latency: [("web".into(), seen)].into(), ..Default::default() };
+                self.world.keys.put(keys::load("p"), encode(&load), 7);
+                for step in self.sizes.steps(&self.world.keys.view(), self.world.now) {
+                    assert!(self.world.keys.write(&step.conditions, step.changes));
+                    self.world.events.extend(step.events);
+                    self.world.settle();
+                    self.counts.push(self.world.record().job.count);
+                    self.counts.dedup();
+                }
+            }
+        }
+
+        /// How often it has changed its direction.
+        fn turns(&self) -> usize {
+            self.counts.windows(3).filter(|all| (all[0] < all[1]) != (all[1] < all[2])).count()
+        }
+    }
+
+    #[test]
+    fn it_grows_until_it_is_fast_and_shrinks_when_the_load_is_gone() {
+        let mut shop = Shop::new(1);
+        shop.load(10, 50.0, 0.0);
+        assert_eq!(shop.counts, [2]);
+        shop.load(4, 250.0, 0.0);
+        assert!(shop.p95_ms < f64::from(TARGET_MS) && shop.count() <= 10, "{:?}", shop.counts);
+        shop.load(30, 50.0, 0.0);
+        assert_eq!((shop.count(), shop.turns()), (2, 1), "{:?}", shop.counts);
+    }
+
+    #[test]
+    fn it_does_not_flap() {
+        for (seed, per_s) in [80.0, 140.0, 180.0, 260.0].into_iter().enumerate() {
+            let mut shop = Shop::new(seed as u64);
+            shop.load(45, per_s, 0.0);
+            // It may try once whether a size between two steps is enough.
+            assert!(shop.turns() <= 2, "{per_s}: {:?}", shop.counts);
+        }
+    }
+
+    #[test]
+    fn a_slow_database_costs_one_step() {
+        let mut shop = Shop::new(1);
+        shop.load(20, 20.0, 500.0);
+        assert_eq!(shop.counts, [2, 3]);
+        let in_vain = |event: &&Event| matches!(event, Event::GrewInVain { .. });
+        assert_eq!(shop.world.events.iter().filter(in_vain).count(), 1);
+        shop.load(7, 20.0, 0.0);
+        assert_eq!(shop.counts, [2, 3, 2]);
+    }
+
+    #[test]
+    fn a_hiccup_changes_nothing() {
+        let mut trials = Trials::default();
+        for second in 0..600 {
+            let p95_ms = if second % 60 < 15 { 900.0 } else { 100.0 };
+            let wish = trials.wish(second * 1_000, 200, 4, Some(Latency { p95_ms, per_s: 99.0 }));
+            assert!(matches!(wish, Wish::For(..=4)), "{second}: {wish:?}");
+        }
+    }
+
+    #[cfg(feature = "planted")]
+    #[test]
+    fn planted_bugs_are_found() {
+        let bugs: [(&str, fn()); 2] = [
+            ("latency: more always helps", a_slow_database_costs_one_step),
+            ("latency: what was too much is forgotten", it_does_not_flap),
+        ];
+        bugs.into_iter().for_each(crate::keyspace::finds);
+    }
+}

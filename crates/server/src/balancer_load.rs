@@ -1,0 +1,210 @@
+//! A proxy tells the cluster what its services have to do: their sizes follow open requests and latency,
+//! and an update goes back by its errors.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+use synod_client::{Client, Error, SessionOptions};
+use synod_jobs::{Answers, BalancerLoad, Latency};
+use synod_proxy::{Directory, Traffic};
+
+/// How often requests are counted, and how many counts are kept.
+const COUNT_EVERY: Duration = Duration::from_millis(500);
+const COUNTS: usize = 60;
+/// A latency is that of so many of them, and of so many answers at least.
+const LATENCY_COUNTS: usize = 30;
+const ANSWERS_MIN: u64 = 20;
+/// The cluster is told after so many counts, if something has changed; and sooner of errors in an update.
+const TELL_AFTER: usize = 10;
+const TELL_ERRORS_AFTER: usize = 2;
+/// What has changed by less is not told.
+const SAME: f64 = 0.05;
+/// How long the cluster keeps what a proxy has told that gives no sign of life.
+const TTL: Duration = Duration::from_secs(15);
+/// Pause after the cluster was not reached, and after it said no.
+const AFTER_FAILURE: Duration = Duration::from_secs(1);
+const AFTER_REFUSAL: Duration = Duration::from_secs(60);
+/// Services that one proxy tells of, those with the most open requests first.
+const SERVICES_MAX: usize = 1_000;
+
+/// The last counts, each with the time that it is of.
+#[derive(Default)]
+struct Counts(VecDeque<(Duration, BTreeMap<String, Traffic>)>);
+
+fn hundredths(number: f64) -> f64 {
+    (number * 100.0).round() / 100.0
+}
+
+impl Counts {
+    fn push(&mut self, time: Duration, traffic: BTreeMap<String, Traffic>) {
+        self.0.push_back((time, traffic));
+        if self.0.len() > COUNTS {
+            self.0.pop_front();
+        }
+    }
+
+    /// Whether a request of the last so many counts has failed while its service was updated.
+    fn has_errors(&self, counts: usize) -> bool {
+        let all = self.0.iter().rev().take(counts).flat_map(|(_, all)| all.values());
+        all.flat_map(|traffic| traffic.versions.values()).any(|(_, failed)| *failed > 0)
+    }
+
+    fn load(&self) -> BalancerLoad {
+        let mut sums: BTreeMap<&String, u64> = BTreeMap::new();
+        for (service, traffic) in self.0.iter().flat_map(|(_, all)| all) {
+            *sums.entry(service).or_default() += u64::from(traffic.open);
+        }
+        let mut sums: Vec<_> = sums.into_iter().collect();
+        sums.sort_by_key(|(_, sum)| std::cmp::Reverse(*sum));
+        let mut load = BalancerLoad::default();
+        for (service, sum) in sums.into_iter().take(SERVICES_MAX) {
+            let mean = hundredths(sum as f64 / self.0.len() as f64);
+            load.open.extend((sum > 0).then(|| (service.clone(), mean)));
+            load.latency.extend(self.latency(service).map(|seen| (service.clone(), seen)));
+            let all = self.0.iter().filter_map(|(_, all)| all.get(service));
+            for (&version, &(requests, failed)) in all.flat_map(|traffic| &traffic.versions) {
+                let sum =
+                    load.answers.entry(service.clone()).or_default().entry(version).or_default();
+                *sum = sum.and(Answers { requests, failed });
+            }
+        }
+        load
+    }
+
+    fn latency(&self, service: &str) -> Option<Latency> {
+        let last = || self.0.iter().rev().take(LATENCY_COUNTS);
+        let all = last().filter_map(|(_, all)| all.get(service));
+        let mut took: Vec<(&u64, &u64)> = all.flat_map(|traffic| &traffic.took).collect();
+        took.sort_unstable();
+        let answers: u64 = took.iter().map(|(_, count)| **count).sum();
+        let mut so_far = 0;
+        let (us, _) = took.into_iter().filter(|_| answers >= ANSWERS_MIN).find(|(_, count)| {
+            so_far += **count;
+            so_far * 100 >= answers * 95
+        })?;
+        let seconds = last().map(|(time, _)| time.as_secs_f64()).sum::<f64>();
+        let (p95_ms, per_s) = (*us as f64 / 1e3, answers as f64 / seconds);
+        Some(Latency { p95_ms: hundredths(p95_ms), per_s: hundredths(per_s) })
+    }
+}
+
+fn differs(old: &BalancerLoad, new: &BalancerLoad) -> bool {
+    let moved = |was: f64, now: f64| (now - was).abs() > SAME * was.max(1.0);
+    let slower = |(was, now): (&Latency, &Latency)| {
+        moved(was.p95_ms, now.p95_ms) || moved(was.per_s, now.per_s)
+    };
+    old.answers != new.answers
+        || old.open.keys().ne(new.open.keys())
+        || old.open.values().zip(new.open.values()).any(|(was, now)| moved(*was, *now))
+        || old.latency.keys().ne(new.latency.keys())
+        || old.latency.values().zip(new.latency.values()).any(slower)
+}
+
+/// Tells it for as long as this is polled. `name`: where the proxy listens.
+pub(crate) async fn tell(client: &Client, directory: &Directory, name: &str) {
+    let mut counts = Counts::default();
+    let mut refused = false;
+    loop {
+        let pause = match live(client, directory, name, &mut counts).await {
+            Error::Refused(why) => {
+                if !std::mem::replace(&mut refused, true) {
+                    tracing::warn!(
+                        target: "synod::proxy",
+                        error = %why,
+                        "the cluster is not told of open requests: services do not grow by them"
+                    );
+                }
+                AFTER_REFUSAL
+            }
+            _ => AFTER_FAILURE,
+        };
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// The same for one session; why that came to its end.
+async fn live(client: &Client, directory: &Directory, name: &str, counts: &mut Counts) -> Error {
+    let options = SessionOptions { ttl: TTL, ..SessionOptions::named(&format!("proxy {name}")) };
+    let session = match client.open_session(options).await {
+        Ok(session) => session,
+        Err(e) => return e,
+    };
+    // What was counted without a session is of no known time.
+    directory.traffic();
+    let (mut told, mut counted) = (None, Instant::now());
+    loop {
+        let count = async {
+            for number in 1..=TELL_AFTER {
+                tokio::time::sleep(COUNT_EVERY).await;
+                let last = std::mem::replace(&mut counted, Instant::now());
+                counts.push(counted - last, directory.traffic());
+                if number >= TELL_ERRORS_AFTER && counts.has_errors(number) {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            () = count => {}
+            () = session.over() => return Error::SessionOver,
+        }
+        let load = counts.load();
+        if told.as_ref().is_some_and(|told| !differs(told, &load)) {
+            continue;
+        }
+        // Two on one machine may listen at the same address of different networks.
+        let name = format!("{name}/{}", session.id());
+        match load.tell(client, &name, session.id()).await {
+            Ok(()) => told = Some(load),
+            Err(e) => return e,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn counts(times: usize, counts: &mut Counts, traffic: &Traffic) {
+        (0..times).for_each(|_| counts.push(COUNT_EVERY, [("web".into(), traffic.clone())].into()));
+    }
+
+    #[test]
+    fn means_are_of_the_last_half_minute() {
+        let (mut all, open) = (Counts::default(), |open| Traffic { open, ..Traffic::default() });
+        counts(COUNTS, &mut all, &open(9));
+        counts(COUNTS / 2, &mut all, &open(3));
+        let load = all.load();
+        assert_eq!(load.open["web"], 6.0);
+        let with = |mean| BalancerLoad { open: [("web".into(), mean)].into(), ..load.clone() };
+        assert!(!differs(&load, &with(6.2)) && differs(&load, &with(7.0)));
+        assert!(differs(&load, &BalancerLoad::default()));
+        (0..COUNTS).for_each(|_| all.push(COUNT_EVERY, BTreeMap::new()));
+        assert_eq!(all.load(), BalancerLoad::default());
+    }
+
+    #[test]
+    fn latency_is_that_of_the_slowest_twentieth() {
+        let took =
+            |slow| Traffic { took: [(1_000, 19), (80_000, slow)].into(), ..Traffic::default() };
+        let mut all = Counts::default();
+        counts(1, &mut all, &took(0));
+        assert_eq!(all.latency("web"), None, "too few answers");
+        counts(COUNTS, &mut all, &took(1));
+        assert_eq!(all.load().latency["web"], Latency { p95_ms: 1.0, per_s: 40.0 });
+        counts(1, &mut all, &took(2));
+        assert_eq!(all.load().latency["web"].p95_ms, 80.0);
+    }
+
+    #[test]
+    fn answers_are_summed_up_by_version() {
+        let of = |failed| Traffic {
+            versions: [(1, (6, 0)), (2, (2, failed))].into(),
+            ..Traffic::default()
+        };
+        let mut all = Counts::default();
+        counts(3, &mut all, &of(1));
+        counts(2, &mut all, &of(0));
+        assert!(all.has_errors(3) && !all.has_errors(2));
+        let answers = |requests, failed| Answers { requests, failed };
+        assert_eq!(all.load().answers["web"], [(1, answers(30, 0)), (2, answers(10, 3))].into());
+    }
+}
