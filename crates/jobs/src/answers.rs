@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn an_update_waits_for_the_few_requests_that_there_are() {
-        assert!(update(1, 40, [0, 100]).is_some());
+        assert!(update(1, 20, [0, 100]).is_some());
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! One job as people see it, with each of its tasks.
 
-use crate::{Job, JobRecord, Rollout, TaskState, View};
+use crate::work::run_name;
+use crate::{End, Job, JobRecord, Rollout, TaskState, View};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -91,6 +92,22 @@ impl View {
             (TaskState::Waiting, Some(again)) => &again.stderr,
             _ => "",
         }
+    }
+
+    /// Where the output of a task's latest run is: the node's address, and the name of the run.
+    pub fn output_of(&self, job: &str, number: u32) -> Option<(String, String)> {
+        let task = self.task(job, number)?;
+        let (address, token) = match &task.state {
+            // One that never began has written nothing.
+            TaskState::Ended { end: End::NotStarted { .. }, .. } => return None,
+            TaskState::Running { address, token, .. } | TaskState::Ended { address, token, .. } => {
+                (address, token)
+            }
+            TaskState::Waiting | TaskState::Granted { .. } => {
+                task.again.as_ref().map(|last| (&last.address, &last.token))?
+            }
+        };
+        (!address.is_empty()).then(|| (address.clone(), run_name(job, number, *token)))
     }
 
     /// All that people ask about a job.

@@ -23,6 +23,8 @@ use tokio::process::{ChildStderr, ChildStdout};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
+/// A keeper's name for the system.
+pub(crate) const NAME: &str = "job-keeper";
 /// In a task's folder: where its keeper listens, how the task ended, and where it begins.
 pub(crate) const SOCKET: &str = "keeper";
 pub(crate) const LAST_WORD: &str = "ended";
@@ -120,6 +122,7 @@ pub fn enter(entrances: &[PathBuf], command: &[String]) -> (i32, String) {
 /// Runs a keeper until its task has ended. `start` is the command line that calls [`enter`], up
 /// to the entrances.
 pub async fn keep(start: &[String]) -> Result<(), String> {
+    let _ = std::ffi::CString::new(NAME).map(|name| rustix::thread::set_name(&name));
     let by_hand = |_| "a keeper is told by an agent what to start".to_owned();
     let mut agent = Agent::on_stdin().map_err(by_hand)?;
     let order = loop {

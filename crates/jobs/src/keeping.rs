@@ -1,6 +1,6 @@
 //! The agent's end of a keeper: one that it starts, or one that an earlier agent has started.
 
-use crate::keeper::{LAST_WORD, SOCKET, Told, Word};
+use crate::keeper::{LAST_WORD, NAME, SOCKET, Told, Word};
 use rustix::io::retry_on_intr;
 use rustix::process::{Pid, WaitOptions, waitpid};
 use std::fs::{self, File, Permissions};
@@ -46,7 +46,7 @@ impl Keeper {
         // This program, also if its file was replaced meanwhile. Who kills all nodes by their
         // name does not kill what has to end their work.
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("job-keeper").args(arguments).process_group(0);
+        command.arg0(NAME).args(arguments).process_group(0);
         // Whoever reads the node's log must see its end, though keepers run on.
         command.stdin(OwnedFd::from(listener)).stdout(Stdio::null()).stderr(Stdio::null());
         let pid = Pid::from_child(&command.spawn()?).as_raw_pid();

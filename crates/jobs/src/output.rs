@@ -103,6 +103,12 @@ impl Writer {
     }
 }
 
+/// How many bytes were written to a stream.
+pub fn length(folder: &Path, stream: Stream) -> io::Result<u64> {
+    let Some(start) = starts(folder, stream)?.pop() else { return Ok(0) };
+    Ok(start + std::fs::metadata(file_of(folder, stream, start))?.len())
+}
+
 /// What is kept of a stream from this place on, at most [`READ_MAX`] bytes, and where that
 /// begins: later, if what was there is gone.
 pub fn read(folder: &Path, stream: Stream, from: u64) -> io::Result<(u64, Vec<u8>)> {
@@ -143,6 +149,7 @@ mod tests {
         }
         let files = starts(folder, Stream::Stdout).expect("files");
         assert_eq!(files, [220, 230, 240, 250]);
+        assert_eq!(length(folder, Stream::Stdout).expect("a length"), 256);
         let read_all = |mut at: u64| {
             let first = read(folder, Stream::Stdout, at).expect("it is read").0;
             let mut got = Vec::new();

@@ -26,8 +26,9 @@ const CONNECTIONS: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 const TOLD_EVERY: Duration = Duration::from_secs(10);
 /// What is kept of the reason why a check fails, characters.
 const WHY_MAX: usize = 200;
-/// How an established connection is marked there.
+/// How an established connection is marked there, and a socket that listens.
 const ESTABLISHED: &str = "01";
+const LISTENS: &str = "0A";
 
 /// What is registered.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -127,7 +128,7 @@ impl Instance {
             let (port, heard) = (self.port, HEARD_WITHIN.min(within));
             let quiet = async {
                 tokio::time::sleep(heard).await;
-                while is_connected(port) {
+                while has_socket(port, ESTABLISHED) {
                     tokio::time::sleep(LOOK_EVERY).await;
                 }
             };
@@ -138,18 +139,18 @@ impl Instance {
     }
 }
 
-fn is_connected(port: u16) -> bool {
+fn has_socket(port: u16, state: &str) -> bool {
     let read = |file: &str| std::fs::read_to_string(file).unwrap_or_default();
-    CONNECTIONS.iter().any(|file| connections(&read(file), port) > 0)
+    CONNECTIONS.iter().any(|file| sockets(&read(file), port, state) > 0)
 }
 
-/// Connections of others to this port, of a list as the system has it.
-fn connections(list: &str, port: u16) -> usize {
+/// Sockets with this port and state, of a list as the system has it.
+fn sockets(list: &str, port: u16, state: &str) -> usize {
     let of_port = |line: &&str| {
         let mut words = line.split_whitespace().skip(1);
         let local = words.next().and_then(|local| local.rsplit_once(':'));
         let is_here = local.is_some_and(|(_, p)| u16::from_str_radix(p, 16) == Ok(port));
-        is_here && words.nth(1) == Some(ESTABLISHED)
+        is_here && words.nth(1) == Some(state)
     };
     list.lines().skip(1).filter(of_port).count()
 }
@@ -285,7 +286,7 @@ impl Agent {
                 }
                 Some(result) = self.results.recv() => result.map(drop),
             };
-            let (is_well, why) = (result.is_ok(), why_not(result));
+            let (is_well, why) = (result.is_ok(), why_not(result, self.plan.port));
             let changed = match &*self.tell.borrow() {
                 Some(Err(before)) => !is_well && *before != why && told_at.elapsed() > TOLD_EVERY,
                 _ => false,
@@ -307,10 +308,13 @@ impl Agent {
 }
 
 /// Why a check has failed, with what people do wrong most.
-fn why_not(result: Result<(), String>) -> String {
+fn why_not(result: Result<(), String>, port: u16) -> String {
     let mut why: String = result.err().unwrap_or_default().chars().take(WHY_MAX).collect();
     if why.ends_with("refused") || why.contains("refused (os error") {
-        why += ": nothing listens there; programs find their port in $PORT";
+        why += match has_socket(port, LISTENS) {
+            true => ": it listens on that port at another address; have it listen at all, 0.0.0.0",
+            false => ": nothing listens there; programs find their port in $PORT",
+        };
     }
     why
 }
@@ -326,7 +330,17 @@ mod tests {
             1: 0100007F:1F90 0100007F:9C40 01 00000000:00000000 00:00000000 00000000\n\
             2: 0100007F:9C40 0100007F:1F90 01 00000000:00000000 00:00000000 00000000\n\
             3: 0100007F:1F90 0100007F:9C42 06 00000000:00000000 00:00000000 00000000\n";
-        assert_eq!([8_080, 40_000, 80].map(|port| connections(list, port)), [1, 1, 0]);
+        assert_eq!([8_080, 40_000, 80].map(|port| sockets(list, port, ESTABLISHED)), [1, 1, 0]);
+    }
+
+    #[test]
+    fn a_program_at_the_wrong_address_is_told_from_one_at_the_wrong_port() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let port = listener.local_addr().expect("an address").port();
+        let why = || why_not(Err("Connection refused (os error 111)".into()), port);
+        assert!(why().contains("at another address"), "{}", why());
+        drop(listener);
+        assert!(why().contains("nothing listens there"), "{}", why());
     }
 
     #[test]

@@ -57,7 +57,7 @@ struct Known {
 pub(crate) struct JobLoad(Arc<Mutex<Known>>);
 
 /// All about jobs, as this node has it, and whether somebody places them.
-fn read(handle: &Handle) -> Option<(View, bool)> {
+pub(crate) fn read(handle: &Handle) -> Option<(View, bool)> {
     let range = prefix_range(JOBS.as_bytes());
     let all = RangeRequest { range, ..RangeRequest::default() };
     let found = handle.published().range(&all).ok()?.ok()?;
@@ -162,7 +162,7 @@ fn waits_s(load: &Load) -> u64 {
 }
 
 /// The job that a request asks for; `None`: all.
-fn asked(request: &Request) -> Option<String> {
+pub(crate) fn asked(request: &Request) -> Option<String> {
     let query = request.uri().query().unwrap_or_default();
     let mut pairs = form_urlencoded::parse(query.as_bytes());
     pairs.find(|(name, _)| name == "job").map(|(_, job)| job.into_owned())

@@ -3,7 +3,7 @@
 use crate::job_load::PAGE;
 use crate::secure::own_address;
 use crate::settings::{Settings, urls};
-use crate::{Outcome, notify};
+use crate::{Outcome, job_logs, notify};
 use bytes::Bytes;
 use http::{Response, StatusCode};
 use std::fs::{File, TryLockError};
@@ -14,7 +14,7 @@ use synod_client::Access;
 use synod_coord::Need;
 use synod_host::Handle;
 use synod_http::{Body, Caller, Front, Inside, Listen, Request};
-use synod_jobs::output::{Stream, read};
+use synod_jobs::output::{Stream, length, read};
 use synod_jobs::{MachineSettings, NodeSettings, Stop, run_node};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -168,7 +168,11 @@ impl Running {
 /// Jobs, and what they print, are for whoever may see them.
 pub(crate) fn needs(request: &Request) -> Need {
     // Written otherwise, the path is nobody's but `root`'s.
-    if [OUTPUT, PAGE].contains(&request.uri().path()) { Need::SEE_JOBS } else { Need::Root }
+    if [OUTPUT, PAGE, job_logs::PAGE].contains(&request.uri().path()) {
+        Need::SEE_JOBS
+    } else {
+        Need::Root
+    }
 }
 
 /// The page with the output of this node's tasks, if it runs any.
@@ -187,7 +191,8 @@ fn refuse(why: &str) -> Response<Bytes> {
     response
 }
 
-/// What a task has written from a place on: `?task=JOB.NUMBER.TOKEN&stream=stdout&from=0`.
+/// What a task has written from a place on: `?task=JOB.NUMBER.TOKEN&stream=stdout&from=0`. With `last=N` it
+/// begins N bytes before the end at the earliest.
 fn output(folder: &Path, query: &str) -> Response<Bytes> {
     let value = |wanted: &str| {
         let mut all = form_urlencoded::parse(query.as_bytes());
@@ -208,7 +213,9 @@ fn output(folder: &Path, query: &str) -> Response<Bytes> {
     if task.is_empty() {
         return refuse("say which task: JOB.NUMBER.TOKEN");
     }
-    match read(&folder.join(&task), stream, from) {
+    let (folder, last) = (folder.join(&task), value("last").and_then(|last| last.parse().ok()));
+    let end = last.and_then(|last: u64| Some(length(&folder, stream).ok()?.saturating_sub(last)));
+    match read(&folder, stream, end.map_or(from, |end| end.max(from))) {
         Ok((from, bytes)) => {
             let mut response = Response::new(Bytes::from(bytes));
             let headers = response.headers_mut();
@@ -238,6 +245,7 @@ mod tests {
         };
         assert_eq!(get("task=a.0.7"), (200, "hello".into()));
         assert_eq!(get("task=a.0.7&from=3&stream=stdout"), (200, "lo".into()));
+        assert_eq!([get("task=a.0.7&last=2").1, get("task=a.0.7&last=9").1], ["lo", "hello"]);
         for bad in [
             "",
             "task=..",

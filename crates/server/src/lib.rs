@@ -10,6 +10,7 @@ mod etcd;
 mod etcd_file;
 mod guard;
 mod job_load;
+mod job_logs;
 pub mod jobs;
 mod monitor;
 mod node;

@@ -243,6 +243,7 @@ async fn open(
     let everywhere = [listening, &of_zookeeper].concat();
     let load = JobLoad::watch(handle.clone());
     job_load::route(&mut front, handle.clone());
+    crate::job_logs::route(&mut front, handle.clone(), settings);
     let ask = monitor::asker(settings)?;
     let own = Own {
         record_bytes: settings.recorder_bytes,

@@ -115,28 +115,6 @@ fn put(stream: Stream, bytes: &[u8]) {
     }
 }
 
-/// Where the output of a task's latest run is: the node's address and the run.
-fn source(view: &View, job: &str, task: u32) -> Option<(String, String)> {
-    let record = view.task(job, task)?;
-    match &record.state {
-        TaskState::Running { address, token, .. } | TaskState::Ended { address, token, .. }
-            if !address.is_empty() && !is_not_started(&record.state) =>
-        {
-            Some((address.clone(), format!("{job}.{task}.{token}")))
-        }
-        TaskState::Waiting | TaskState::Granted { .. } => {
-            let last = record.again.as_ref().filter(|last| !last.address.is_empty())?;
-            Some((last.address.clone(), format!("{job}.{task}.{}", last.token)))
-        }
-        _ => None,
-    }
-}
-
-/// One that never began has written nothing.
-fn is_not_started(state: &TaskState) -> bool {
-    matches!(state, TaskState::Ended { end: End::NotStarted { .. }, .. })
-}
-
 /// What is known of jobs now, and what becomes known. A member that does not answer may be gone,
 /// and others have it; a refusal is final.
 pub(super) async fn views(connect: &Connect, jobs: &Jobs) -> Outcome<watch::Receiver<View>> {
@@ -180,7 +158,7 @@ impl Followed {
     /// Prints what is new of all tasks.
     async fn print(&mut self, view: &View, job: &JobRecord, over: bool) {
         for (task, is_error) in (0..job.job.count).flat_map(|task| [(task, false), (task, true)]) {
-            let Some((address, run)) = source(view, &self.name, task) else { continue };
+            let Some((address, run)) = view.output_of(&self.name, task) else { continue };
             let stream = if is_error { Stream::Stderr } else { Stream::Stdout };
             let mark = if job.job.count > 1 { format!("{task}| ") } else { String::new() };
             let to = if self.together { Stream::Stdout } else { stream };
@@ -375,7 +353,7 @@ async fn logs_of_task(
             return Err(format!("job {name:?} has the tasks 0 to {}", known.record.job.count - 1));
         }
         let over = view.has_ended(&known.record);
-        if let Some((address, run)) = source(&view, name, task) {
+        if let Some((address, run)) = view.output_of(name, task) {
             if reader.as_ref().is_none_or(|reader| reader.run != run) {
                 reader = Some(Reader::new((address, run), stream, Stream::Stdout, String::new()));
             }

@@ -273,6 +273,11 @@ impl Drop for Stops<'_> {
     }
 }
 
+fn signal(pid: impl ToString, signal: &str) {
+    let sent = std::process::Command::new("kill").args([signal, &pid.to_string()]).status();
+    assert!(sent.is_ok_and(|status| status.success()));
+}
+
 fn runs(pid: &str) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     !pid.is_empty() && !stat.is_empty() && !stat.contains(") Z ")
@@ -335,8 +340,7 @@ fn a_service_runs_on_while_its_node_restarts() {
 
     // What has ended while its node was away is heard of.
     cluster.kill(0);
-    let kill = std::process::Command::new("kill").args(["-USR1", &web]).status();
-    assert!(kill.is_ok_and(|status| status.success()));
+    signal(&web, "-USR1");
     until("its end", || !runs(&web));
     cluster.spawn(0);
     cluster.wait_node(0);
@@ -407,11 +411,6 @@ fn tasks_run_on_while_their_worker_is_updated() {
         worker.arg(&folder).stdout(Stdio::null()).stderr(log).spawn().map(Proxy).expect("it starts")
     };
     let told = || std::fs::read_to_string(&log).unwrap_or_default();
-    let signal = |worker: &Proxy, signal: &str| {
-        let sent =
-            std::process::Command::new("kill").args([signal, &worker.0.id().to_string()]).status();
-        assert!(sent.is_ok_and(|status| status.success()));
-    };
     let mut worker = start();
     let mut proxy = synod(&at, &["proxy", "--listen", &front, "--pages", &pages, "--dns", &dns]);
     let _proxy = proxy.stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(Proxy);
@@ -434,9 +433,9 @@ fn tasks_run_on_while_their_worker_is_updated() {
         until("its output", || text(&run(&at, &["job", "logs", "batch"]).stdout) == "begins\n");
         for round in 1..3 {
             if round == 1 {
-                signal(&worker, "-USR2");
+                signal(worker.0.id(), "-USR2");
             } else {
-                signal(&worker, "-KILL");
+                signal(worker.0.id(), "-KILL");
                 worker.0.wait().expect("its end");
                 worker = start();
             }
@@ -453,19 +452,19 @@ fn tasks_run_on_while_their_worker_is_updated() {
     assert_eq!(get(), before);
     let status = text(&run(&at, &["job", "status", "batch"]).stdout);
     assert!(!status.contains("lost"), "{status}");
+    let logs = try_http(&at, "GET", "/synod/job/logs?job=batch", "", b"").expect("an answer").1;
+    assert!(logs.contains("begins"), "a node reads what a worker keeps: {logs}");
     // It is looked after as before.
     let first = process_of(&front, "web");
     well(&run(&at, &["job", "restart", "web"]));
-    until("the end of the update", || {
-        text(&run(&at, &["service", "list", "web"]).stdout).matches("@w").count() == 1
-    });
+    until("one instance", || well(&run(&at, &["service", "list", "web"])).lines().count() == 1);
     let second = next_process(&front, "web", &first);
 
     let other = ["worker", "--name", "x", "--listen", "127.0.0.1:0", "--data-dir"];
     let other = synod(&at, &other).arg(&folder).output().expect("it runs");
     assert!(text(&other.stderr).contains("another process runs jobs in"), "{other:?}");
 
-    signal(&worker, "-TERM");
+    signal(worker.0.id(), "-TERM");
     worker.0.wait().expect("its end");
     let grants = || well(&run(&at, &["get", "--prefix", "synod/job/grant/"]));
     assert!(grants().contains("web/0"), "its place waits for the worker");

@@ -101,6 +101,12 @@ fn a_job_runs_and_a_too_large_one_is_told_what_is_missing() {
         let logs = ["job", "logs", "hello", "--stderr", "--endpoints", &at];
         let told = output(Path::new(env!("CARGO_BIN_EXE_synod")), &logs);
         assert_eq!(told, (true, "aside\n".into(), String::new()));
+        let page = common::http::try_http(&at, "GET", "/synod/job/logs?job=hello", "", b"");
+        let page: Value = serde_json::from_str(&page.expect("an answer").1).expect("JSON");
+        assert_eq!(
+            page,
+            serde_json::json!([{"task": 0, "stdout": "hello from n1\n", "stderr": "aside\n"}])
+        );
     }
 
     let (ok, out, err) =

@@ -50,6 +50,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("DELETE", "/metrics/job/a", "push"),
     ("GET", "/synod/job/output?task=a.0.1", "jobs"),
     ("GET", "/synod/jobs", "jobs"),
+    ("GET", "/synod/job/logs?job=a", "jobs"),
     // However it is written, it is for who may see both it and other pages.
     ("GET", "/synod/job/output/?task=a.0.1", "root"),
     ("POST", "/synod/diagnosis", "root"),

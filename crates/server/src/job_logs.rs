@@ -1,0 +1,76 @@
+//! The last output of a job's tasks, fetched from the nodes that keep it, for a browser that reaches only
+//! this one.
+//!
+//! Whoever may write jobs can name any address as a task's. So this node shows no certificate or token of
+//! its own there, and passes on only what is marked as a task's output.
+
+use crate::job_load::{asked, read};
+use crate::jobs::{self, FROM, OUTPUT};
+use crate::settings::Settings;
+use futures_util::future::join_all;
+use http::StatusCode;
+use serde_json::{Value, json};
+use std::time::Duration;
+use synod_client::{Access, address_of, read_page};
+use synod_host::Handle;
+use synod_http::{Caller, Front, Request, respond};
+use synod_jobs::output::Stream;
+use tokio::io::AsyncReadExt;
+
+/// The page: `?job=NAME`.
+pub(crate) const PAGE: &str = "/synod/job/logs";
+/// Tasks that are shown, and bytes of each of their streams.
+const TASKS_MAX: u32 = 12;
+const BYTES_MAX: usize = 4 << 10;
+/// The longest answer that is read, bytes.
+const ANSWER_BYTES_MAX: u64 = 64 << 10;
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+
+/// Adds the page.
+pub(crate) fn route(front: &mut Front, handle: Handle, settings: &Settings) {
+    let authorities = [&settings.trusted_ca_file, &settings.peer_trusted_ca_file];
+    let trusting = |file: &std::path::PathBuf| Access::default().with_tls(file, None).ok();
+    let access = authorities.into_iter().find_map(trusting).unwrap_or_default();
+    front.route(PAGE, jobs::needs, move |request: Request, _: Caller| {
+        let (handle, access, job) = (handle.clone(), access.clone(), asked(&request));
+        let sources = move || {
+            let ((view, _), job) = (read(&handle)?, job?);
+            let tasks = 0..view.shown(&view.jobs.get(&job)?.record).min(TASKS_MAX);
+            Some(Vec::from_iter(tasks.filter_map(|task| Some((task, view.output_of(&job, task)?)))))
+        };
+        async move {
+            let Ok(Some(sources)) = tokio::task::spawn_blocking(sources).await else {
+                return respond(StatusCode::NOT_FOUND, "text/plain", "there is no such job\n");
+            };
+            let all = sources.iter().map(|(task, (at, run))| of_task(&access, *task, at, run));
+            let all = Value::Array(join_all(all).await).to_string();
+            respond(StatusCode::OK, "application/json", all)
+        }
+    });
+}
+
+async fn of_task(access: &Access, task: u32, at: &str, run: &str) -> Value {
+    let last = |stream| tokio::time::timeout(ANSWER_WITHIN, last(access, at, run, stream));
+    match tokio::join!(last(Stream::Stdout), last(Stream::Stderr)) {
+        (Ok(Some(stdout)), Ok(Some(stderr))) => {
+            json!({"task": task, "stdout": stdout, "stderr": stderr})
+        }
+        _ => {
+            let node = address_of(at);
+            json!({"task": task, "error": format!("{node} does not show it; try `synod job logs`")})
+        }
+    }
+}
+
+async fn last(access: &Access, at: &str, run: &str, stream: Stream) -> Option<String> {
+    let run: String = form_urlencoded::byte_serialize(run.as_bytes()).collect();
+    let path = format!("{OUTPUT}?task={run}&stream={}&last={BYTES_MAX}", stream.name());
+    // A worker's address has its key.
+    let who = access.header_at(at).map_or(String::new(), |who| format!("Authorization: {who}\r\n"));
+    let (from, to) = tokio::io::split(access.dial(at, "http/1.1").await.ok()?);
+    let bounded = tokio::io::join(from.take(ANSWER_BYTES_MAX), to);
+    let (status, head, bytes) = read_page(bounded, address_of(at), &path, &who).await.ok()?;
+    let is_output = status == 200 && head.lines().any(|line| line.starts_with(FROM));
+    let last = &bytes[bytes.len().saturating_sub(BYTES_MAX)..];
+    is_output.then(|| String::from_utf8_lossy(last).into_owned())
+}
