@@ -18,6 +18,8 @@ import { series } from "./graph.js";
 
 /** A graph reaches back for so long. */
 const RANGE_S = 900;
+/** Lines of a task's output that are shown. */
+const LINES_MAX = 10;
 /** Between two looks at a graph. */
 const GRAPHS_EVERY_MS = 5000;
 
@@ -80,6 +82,18 @@ async function history(name, at) {
 }
 
 /**
+ * The last that its tasks have written.
+ * @param {string} job
+ */
+async function logs(job) {
+  /** @type {{task: number, stdout?: string, stderr?: string, error?: string}[]} */
+  const all = await ask(`/synod/job/logs?${new URLSearchParams({ job })}`);
+  const last = (text = "") => (text ? make("pre", text.trimEnd().split("\n").slice(-LINES_MAX).join("\n")) : "");
+  const rows = all.map(({ task, stdout, stderr, error }) => [String(task), error ? `✕ ${error}` : last(stdout), last(stderr)]);
+  return table(["Number", "Standard output", "Standard error"], rows, "None has begun.");
+}
+
+/**
  * @param {HTMLElement} root
  * @param {import("./base.js").Moment} when
  */
@@ -101,6 +115,8 @@ export async function one_job(root, { thing, at }) {
     ...(found.why ? [make("p", `✕ ${found.why}`)] : []),
     table(["Number", "State", "Health", "Last words"], tasks, "It has no tasks."),
     ...(found.job.stays ? await history(thing, at) : []),
+    make("h2", "Latest output"),
+    await logs(thing),
     make("h2", "Runs that ended"),
     table(["When", "Number", "Node", "How"], ends.map(({ cells }) => cells), "None."),
     ...(found.job.stays ? [make("h2", "Earlier versions"), table(["Version", "Runs"], past, "None.")] : []),

@@ -3,9 +3,10 @@
 use crate::job_load::PAGE;
 use crate::secure::own_address;
 use crate::settings::{Settings, urls};
-use crate::{Outcome, notify};
+use crate::{Outcome, job_logs, notify};
 use bytes::Bytes;
 use http::{Response, StatusCode};
+use std::fs::{File, TryLockError};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,8 +14,8 @@ use synod_client::Access;
 use synod_coord::Need;
 use synod_host::Handle;
 use synod_http::{Body, Caller, Front, Inside, Listen, Request};
-use synod_jobs::output::{Stream, read};
-use synod_jobs::{Left, MachineSettings, NodeSettings, Stop, run_node};
+use synod_jobs::output::{Stream, length, read};
+use synod_jobs::{MachineSettings, NodeSettings, Stop, run_node};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -24,7 +25,11 @@ pub const OUTPUT: &str = "/synod/job/output";
 pub const FROM: &str = "synod-from";
 /// How long tasks may take to end with their node: they are asked to, killed after five
 /// seconds, and their places are given back.
-const STOP_WITHIN: Duration = Duration::from_secs(7);
+const STOP_WITHIN: Duration = Duration::from_secs(9);
+/// How long the instances of services run without an agent, so that the next one finds them.
+const ALONE: Duration = Duration::from_secs(600);
+/// The file that the agent locks, among the folders of tasks.
+const LOCK: &str = "lock";
 
 fn folder(data_dir: &Path) -> PathBuf {
     data_dir.join("jobs")
@@ -33,8 +38,9 @@ fn folder(data_dir: &Path) -> PathBuf {
 /// A node's part in jobs.
 pub struct Running {
     stop: oneshot::Sender<Stop>,
-    task: JoinHandle<Option<Left>>,
-    folder: PathBuf,
+    task: JoinHandle<()>,
+    /// Another agent with the same folder would take this one's tasks.
+    _lock: File,
 }
 
 /// Why no jobs run where this file can be read.
@@ -91,51 +97,68 @@ pub fn begin(node: Beginning, data_dir: &Path) -> Outcome<Running> {
     // What a keeper is told of must not depend on where it begins.
     let folder = folder.canonicalize().map_err(|e| format!("{}: {e}", folder.display()))?;
     let Beginning { name, endpoints, access, address, said } = node;
-    let left = Left::take(&folder).map_err(|e| format!("what runs on is not known: {e}"))?;
-    if let Some(left) = &left {
-        tracing::info!(count = left.tasks(), "this node's tasks run on");
-    }
+    let lock = lock(&folder)?;
     let of_node = NodeSettings {
         name,
         endpoints,
         access,
         address,
-        folder: folder.clone(),
+        folder,
+        alone: if ends_with_parent() { Duration::ZERO } else { ALONE },
         said,
         keeper: vec!["job".into(), "keep".into()],
     };
     let (stop, stopped) = oneshot::channel();
     let task = tokio::spawn(async {
         let stopped = async { stopped.await.unwrap_or(Stop::Ends) };
-        let done = run_node(of_node, left, stopped).await;
-        done.unwrap_or_else(|e| {
+        if let Err(e) = run_node(of_node, stopped).await {
             tracing::error!(error = %e, "this node takes no part in jobs");
-            None
-        })
+        }
     });
-    Ok(Running { stop, task, folder })
+    Ok(Running { stop, task, _lock: lock })
+}
+
+fn lock(folder: &Path) -> Outcome<File> {
+    let path = folder.join(LOCK);
+    let failed = |e| format!("{}: {e}", path.display());
+    let file = File::create(&path).map_err(failed)?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::Error(e)) => Err(failed(e)),
+        Err(TryLockError::WouldBlock) => Err(format!(
+            "another process runs jobs in {}: give each a folder of its own with --data-dir",
+            folder.display()
+        )),
+    }
+}
+
+/// The nodes of `synod up` do, and nobody starts them again.
+fn ends_with_parent() -> bool {
+    rustix::process::parent_process_death_signal().is_ok_and(|signal| signal.is_some())
+}
+
+/// What `TERM` means for the tasks. Supervisors send it for a restart, too; but nothing outlives the first
+/// process of a container.
+pub(crate) fn terminated() -> Stop {
+    match ends_with_parent() || std::process::id() == 1 {
+        true => Stop::Ends,
+        false => Stop::Restarts,
+    }
 }
 
 impl Running {
-    /// Ends all tasks of this node; they run again elsewhere.
-    pub async fn stop(self) {
-        let _ = self.stop.send(Stop::Ends);
+    /// Ends the tasks of this node that are not to run on; they run again elsewhere.
+    pub async fn stop(self, stop: Stop) {
+        let _ = self.stop.send(stop);
         if tokio::time::timeout(STOP_WITHIN, self.task).await.is_err() {
-            tracing::warn!("the tasks of this node have not ended in time, and are killed");
+            tracing::warn!("the tasks of this node have not ended in time");
         }
     }
 
     /// Has its tasks run on, and this process go on with the program that is installed now. Returns only if it
-    /// cannot; then they end.
+    /// cannot.
     pub async fn go_on(self, program: &Path) -> String {
-        let _ = self.stop.send(Stop::GoesOn);
-        let left = tokio::time::timeout(STOP_WITHIN, self.task).await.ok().and_then(Result::ok);
-        // It must live until then: what it has open stays open.
-        let left = left.flatten();
-        let saved = left.as_ref().map_or(Ok(()), |left| left.save(&self.folder));
-        if let Err(e) = saved {
-            return format!("{}: {e}", self.folder.display());
-        }
+        self.stop(Stop::GoesOn).await;
         let mut next = std::process::Command::new(program);
         next.args(std::env::args_os().skip(1)).envs(notify::variable());
         format!("cannot run {}: {}", program.display(), next.exec())
@@ -145,7 +168,11 @@ impl Running {
 /// Jobs, and what they print, are for whoever may see them.
 pub(crate) fn needs(request: &Request) -> Need {
     // Written otherwise, the path is nobody's but `root`'s.
-    if [OUTPUT, PAGE].contains(&request.uri().path()) { Need::SEE_JOBS } else { Need::Root }
+    if [OUTPUT, PAGE, job_logs::PAGE].contains(&request.uri().path()) {
+        Need::SEE_JOBS
+    } else {
+        Need::Root
+    }
 }
 
 /// The page with the output of this node's tasks, if it runs any.
@@ -164,7 +191,8 @@ fn refuse(why: &str) -> Response<Bytes> {
     response
 }
 
-/// What a task has written from a place on: `?task=JOB.NUMBER.TOKEN&stream=stdout&from=0`.
+/// What a task has written from a place on: `?task=JOB.NUMBER.TOKEN&stream=stdout&from=0`. With `last=N` it
+/// begins N bytes before the end at the earliest.
 fn output(folder: &Path, query: &str) -> Response<Bytes> {
     let value = |wanted: &str| {
         let mut all = form_urlencoded::parse(query.as_bytes());
@@ -185,7 +213,9 @@ fn output(folder: &Path, query: &str) -> Response<Bytes> {
     if task.is_empty() {
         return refuse("say which task: JOB.NUMBER.TOKEN");
     }
-    match read(&folder.join(&task), stream, from) {
+    let (folder, last) = (folder.join(&task), value("last").and_then(|last| last.parse().ok()));
+    let end = last.and_then(|last: u64| Some(length(&folder, stream).ok()?.saturating_sub(last)));
+    match read(&folder, stream, end.map_or(from, |end| end.max(from))) {
         Ok((from, bytes)) => {
             let mut response = Response::new(Bytes::from(bytes));
             let headers = response.headers_mut();
@@ -215,6 +245,7 @@ mod tests {
         };
         assert_eq!(get("task=a.0.7"), (200, "hello".into()));
         assert_eq!(get("task=a.0.7&from=3&stream=stdout"), (200, "lo".into()));
+        assert_eq!([get("task=a.0.7&last=2").1, get("task=a.0.7&last=9").1], ["lo", "hello"]);
         for bad in [
             "",
             "task=..",

@@ -2,6 +2,7 @@
 //! no members too (`synod proxy`, `synod worker`).
 
 pub mod addresses;
+mod balancer_load;
 mod beginning;
 mod cells;
 mod credentials;
@@ -9,12 +10,12 @@ mod etcd;
 mod etcd_file;
 mod guard;
 mod job_load;
+mod job_logs;
 pub mod jobs;
 mod monitor;
 mod node;
 pub mod notify;
 mod objects;
-mod open_requests;
 mod places;
 mod proxy;
 mod registrar;
