@@ -114,6 +114,12 @@ const OWN_PATHS: &[(&str, &str)] = &[
     ("/synod/v1/resource/acquire", "/synod.v1.Resource/Acquire"),
     ("/synod/v1/resource/release", "/synod.v1.Resource/Release"),
     ("/synod/v1/resource/list", "/synod.v1.Resource/List"),
+    ("/synod/v1/cell/create", "/synod.v1.Cells/Create"),
+    ("/synod/v1/cell/change", "/synod.v1.Cells/Change"),
+    ("/synod/v1/cell/list", "/synod.v1.Cells/List"),
+    ("/synod/v1/cell/remove", "/synod.v1.Cells/Remove"),
+    ("/synod/v1/transaction/run", "/synod.v1.Transaction/Run"),
+    ("/synod/v1/transaction/list", "/synod.v1.Transaction/List"),
 ];
 
 /// All paths that take JSON.
