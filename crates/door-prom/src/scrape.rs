@@ -377,6 +377,9 @@ fn is_openmetrics(headers: &HeaderMap, fallback: Option<bool>) -> Result<bool, S
         "text/plain" => Ok(false),
         _ if fallback.is_some() => Ok(fallback == Some(true)),
         "" => Err("the page says no content type, and the job no fallback_scrape_protocol".into()),
-        other => Err(format!("a page of type {other:?} cannot be read")),
+        other => Err(format!(
+            "a page of type {other:?} cannot be read: if it has metrics all the same, give the job \
+             `fallback_scrape_protocol: PrometheusText0.0.4`"
+        )),
     }
 }
