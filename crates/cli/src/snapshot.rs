@@ -214,7 +214,12 @@ async fn save_to(Part(part): &Part, path: &Path, cell: &InCell, connect: &Connec
     let mut client = MaintenanceClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
     let io = |e: std::io::Error| format!("{}: {e}", path.display());
     let mut file = File::options().write(true).open(part).map_err(io)?;
-    let answer = client.snapshot(wanted).await.map_err(|e| words(&e))?;
+    let answer = client.snapshot(wanted).await.map_err(|e| match e.code() {
+        tonic::Code::PermissionDenied => {
+            format!("{}: a snapshot has all keys and users, so it needs the role root", words(&e))
+        }
+        _ => words(&e),
+    })?;
     let mut pieces = answer.into_inner();
     let mut done = 0u64;
     let bar = synod_agent::progress::Progress::new("saving");

@@ -1,6 +1,8 @@
 //! The binary: its commands, its allocator, and how it starts. What a command does stands in the
 //! crates `server`, `cli`, `agent` and `bench`.
 
+mod synonyms;
+
 /// The system's allocator spends a tenth of a loaded node's time; see
 /// `docs/decisions/0002-dependencies.md`.
 #[global_allocator]
@@ -45,6 +47,7 @@ use synod_server::{CertificateArgs, ClusterFileArgs, ProxyArgs, WorkerArgs, noti
 /// Coordination of distributed systems in one binary.
 #[derive(Parser)]
 #[command(name = "synod", version, max_term_width = 100, propagate_version = true)]
+#[command(mut_subcommands(synonyms::add))]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -103,6 +106,8 @@ enum Command {
     Completion(manual::CompletionArgs),
     /// Write the manual's pages for `man`
     Manual(manual::ManualArgs),
+    /// Print the version of this program
+    Version,
     /// Run one node of a cluster
     #[command(mut_args(settings::bare))]
     Server(Box<ServerArgs>),
@@ -187,6 +192,10 @@ fn main() -> ExitCode {
         Command::Client(command) => command.run(),
         Command::Completion(args) => args.run(Cli::command()),
         Command::Manual(args) => args.run(Cli::command()),
+        Command::Version => {
+            print!("{}", Cli::command().render_version());
+            Ok(())
+        }
         Command::Server(args) => synod_server::run_server(&args, &variables()),
     };
     match done {

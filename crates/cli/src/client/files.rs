@@ -29,6 +29,7 @@ enum FileCommand {
     /// Print a file
     Get {
         /// Its path, NAME/NAME/...
+        #[arg(value_parser = path)]
         path: String,
         /// What is known of it instead of its contents
         #[arg(long)]
@@ -39,6 +40,7 @@ enum FileCommand {
     /// Delete a file that has none below it
     Del {
         /// Its path
+        #[arg(value_parser = path)]
         path: String,
         /// Only if its contents are of this generation
         #[arg(long, default_value_t = 0)]
@@ -50,12 +52,13 @@ enum FileCommand {
     /// The files below one, or the topmost
     List {
         /// Its path
-        #[arg(default_value = "")]
+        #[arg(default_value = "", value_parser = path)]
         path: String,
     },
     /// Follow what happens to a file, to those below it and to its lock
     Watch {
         /// Its path
+        #[arg(value_parser = path)]
         path: String,
         /// Stop after so many events (0: never)
         #[arg(long, default_value_t = 0)]
@@ -66,6 +69,7 @@ enum FileCommand {
 #[derive(Args)]
 struct SetArgs {
     /// Its path, NAME/NAME/...
+    #[arg(value_parser = path)]
     path: String,
     /// Its contents; without them, what comes on standard input
     contents: Option<String>,
@@ -75,7 +79,7 @@ struct SetArgs {
     /// Only if its contents are of this generation
     #[arg(long, default_value_t = 0)]
     generation: i64,
-    /// Make the files above it that there are not
+    /// Create the files above it, if they are missing
     #[arg(long)]
     parents: bool,
     /// Make one that ends with this session (hexadecimal, as `lock` passes it in
@@ -85,6 +89,11 @@ struct SetArgs {
     /// Only while the lock of this sequencer is held
     #[arg(long, value_name = "TOKEN:MODE:SESSION:NAME")]
     sequencer: Option<Sequencer>,
+}
+
+/// People write paths as a file system has them; the cluster's have no slash at either end.
+fn path(typed: &str) -> Result<String, std::convert::Infallible> {
+    Ok(typed.trim_matches('/').to_owned())
 }
 
 impl FileArgs {
@@ -198,7 +207,11 @@ impl FileArgs {
             parents: args.parents,
             wait_ms: self.wait_ms(),
         };
-        let answer = self.patient().call(files.set(set)).await?;
+        let answer = self.patient().call(files.set(set)).await;
+        let answer = answer.map_err(|why| match why.strip_suffix("ask for parents") {
+            Some(why) => format!("{why}add --parents"),
+            None => why,
+        })?;
         let (generation, created) = (answer.generation, answer.created);
         let json = serde_json::json!({ "generation": generation, "created": created });
         self.say(json, format!("generation {generation}"));

@@ -79,6 +79,35 @@ impl GetArgs {
     }
 }
 
+/// Arguments of `synod list`.
+#[derive(Args)]
+pub struct ListArgs {
+    /// Only keys that start with this [default: all keys]
+    prefix: Option<String>,
+    /// At most so many (0: all)
+    #[arg(long, default_value_t = 0)]
+    limit: i64,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+impl ListArgs {
+    pub(crate) async fn run(self) -> Outcome {
+        let get = GetArgs {
+            key: self.prefix.unwrap_or_default(),
+            end: None,
+            prefix: true,
+            limit: self.limit,
+            rev: 0,
+            keys_only: true,
+            count: false,
+            serializable: false,
+            connect: self.connect,
+        };
+        get.run().await
+    }
+}
+
 /// Arguments of `synod put`.
 #[derive(Args)]
 pub struct PutArgs {

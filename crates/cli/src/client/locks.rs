@@ -27,6 +27,9 @@ pub(crate) const AFTER_FAILURE: Duration = Duration::from_millis(200);
 /// A wait that takes so long may be in vain.
 const TELL_AFTER: Duration = Duration::from_secs(1);
 
+/// Exit code, as for every other mistake on the command line.
+const WRONG_ARGUMENTS: i32 = 2;
+
 /// In a command's environment: the session that holds what it runs under.
 const SESSION: &str = "SYNOD_SESSION";
 
@@ -101,8 +104,8 @@ pub struct LockArgs {
     session: SessionFlags,
     #[command(flatten)]
     connect: Connect,
-    /// What to run while it is held (after --); without it, hold it until interrupted
-    #[arg(last = true)]
+    /// What to run while it is held, with all that follows; without it, hold it until interrupted
+    #[arg(trailing_var_arg = true)]
     command: Vec<String>,
 }
 
@@ -113,6 +116,12 @@ impl LockArgs {
     }
 
     pub(crate) async fn run(self) -> Outcome {
+        // Taken for a program, the number would fail only after a wait without a limit.
+        let seconds = self.command.first().filter(|word| word.parse::<u64>().is_ok());
+        if let (Some(None), Some(seconds)) = (self.wait, seconds) {
+            say::note(&format!("to wait for {seconds} s at most, write --wait={seconds}"));
+            terminal::exit(WRONG_ARGUMENTS);
+        }
         let client = synod_agent::access::connect(&self.connect.endpoints).await?;
         if self.show {
             return describe(&self.connect, &client, &self.name).await;

@@ -1,6 +1,6 @@
 //! A client for any etcd endpoint: `get`, `put`, `del`, `txn`, `watch`, `lease`,
 //! `lock`, `elect`, `session`, `file`, `service`, `route`, `member`, `cell`, `status`, `endpoint`, `compact`,
-//! `alarm`.
+//! `alarm`, `user`, `role`, `auth`.
 
 mod alarms;
 mod alerts;
@@ -18,6 +18,7 @@ mod members;
 mod office;
 mod outside;
 pub(crate) mod page;
+mod password;
 mod query;
 mod ready;
 mod request;
@@ -28,6 +29,7 @@ pub(crate) mod table;
 mod top;
 mod txn;
 mod txn_text;
+mod users;
 
 pub use alarms::AlarmArgs;
 pub use alerts::{AlertsArgs, RulesArgs};
@@ -36,7 +38,7 @@ pub use elect::ElectArgs;
 pub use endpoint::EndpointArgs;
 pub use explain::{DoctorArgs, ExplainArgs};
 pub use files::FileArgs;
-pub use keys::{DelArgs, GetArgs, PutArgs, WatchArgs};
+pub use keys::{DelArgs, GetArgs, ListArgs, PutArgs, WatchArgs};
 pub use leases::LeaseArgs;
 pub use locks::{LockArgs, SessionArgs};
 pub use members::{CompactArgs, MemberArgs};
@@ -46,6 +48,7 @@ pub use service::ServiceArgs;
 pub use status::StatusArgs;
 pub use top::TopArgs;
 pub use txn::TxnArgs;
+pub use users::{AuthArgs, RoleArgs, UserArgs};
 
 use crate::Outcome;
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -77,6 +80,8 @@ const TRY_AGAIN: i32 = 75;
 pub enum ClientCommand {
     /// Read keys
     Get(GetArgs),
+    /// List the names of keys
+    List(ListArgs),
     /// Write a key
     Put(PutArgs),
     /// Delete keys
@@ -104,6 +109,12 @@ pub enum ClientCommand {
     Watchdog(WatchdogArgs),
     /// Members of the cluster
     Member(MemberArgs),
+    /// Users: add them, give them roles and passwords
+    User(UserArgs),
+    /// Roles: which keys their users may read and write
+    Role(RoleArgs),
+    /// Whether requests need a user
+    Auth(AuthArgs),
     /// Cells: keyspaces with a log and a leader of their own
     Cell(CellArgs),
     /// Whether all is well, and each member with its role, indexes and lag
@@ -152,6 +163,7 @@ impl ClientCommand {
             tokio::spawn(processes::look_after_orphans());
             match self {
                 ClientCommand::Get(a) => a.run().await,
+                ClientCommand::List(a) => a.run().await,
                 ClientCommand::Put(a) => a.run().await,
                 ClientCommand::Del(a) => a.run().await,
                 ClientCommand::Txn(a) => a.run().await,
@@ -165,6 +177,9 @@ impl ClientCommand {
                 ClientCommand::Route(a) => a.run().await,
                 ClientCommand::Watchdog(a) => a.run().await,
                 ClientCommand::Member(a) => a.run().await,
+                ClientCommand::User(a) => a.run().await,
+                ClientCommand::Role(a) => a.run().await,
+                ClientCommand::Auth(a) => a.run().await,
                 ClientCommand::Cell(a) => a.run().await,
                 ClientCommand::Status(a) => a.run().await,
                 ClientCommand::Endpoint(a) => a.run().await,

@@ -3,6 +3,7 @@
 #[path = "../cluster/common/mod.rs"]
 mod common;
 mod etcdctl;
+mod first_words;
 mod logs;
 mod manual;
 mod moves;

@@ -1,0 +1,64 @@
+//! A new password, read so that it shows neither on the screen nor in a list of processes.
+
+use crate::Outcome;
+use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
+use std::io::{BufRead, Read, stdin};
+
+/// Far more than any hash of passwords looks at.
+const BYTES_MAX: u64 = 4_096;
+
+/// Asks twice on a terminal; elsewhere it takes the first line of standard input.
+pub(super) fn read(user: &str) -> Outcome<String> {
+    let password = match tcgetattr(stdin()) {
+        Err(_) => line()?,
+        Ok(usual) => {
+            let mut hidden = usual.clone();
+            // Ctrl-C ends the line instead of the process, which would leave the terminal silent.
+            hidden.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
+            hidden.special_codes[SpecialCodeIndex::VEOL] =
+                usual.special_codes[SpecialCodeIndex::VINTR];
+            let set = |modes| tcsetattr(stdin(), OptionalActions::Now, modes);
+            set(&hidden).map_err(|e| format!("cannot hide what you type: {e}"))?;
+            let typed = twice(user, usual.special_codes[SpecialCodeIndex::VINTR]);
+            let _ = set(&usual);
+            typed?
+        }
+    };
+    match password.is_empty() {
+        true => Err("the password is empty: give one, or add the user with --no-password".into()),
+        false => Ok(password),
+    }
+}
+
+fn twice(user: &str, interrupt: u8) -> Outcome<String> {
+    let ask = |question: &str| {
+        eprint!("{question}: ");
+        let mut typed = [0; BYTES_MAX as usize];
+        // A terminal gives one line at a time.
+        let length = stdin().read(&mut typed).map_err(unreadable)?;
+        eprintln!();
+        match typed[..length].strip_suffix(b"\n") {
+            Some(line) if !line.contains(&interrupt) => text(line),
+            _ => Err("interrupted; nothing was changed".to_owned()),
+        }
+    };
+    let first = ask(&format!("password of {user}"))?;
+    match ask("once more")? == first {
+        true => Ok(first),
+        false => Err("the two passwords differ; nothing was changed".into()),
+    }
+}
+
+fn line() -> Outcome<String> {
+    let mut line = Vec::new();
+    stdin().lock().take(BYTES_MAX).read_until(b'\n', &mut line).map_err(unreadable)?;
+    Ok(text(&line)?.trim_end_matches(['\r', '\n']).to_owned())
+}
+
+fn text(bytes: &[u8]) -> Outcome<String> {
+    String::from_utf8(bytes.to_vec()).map_err(|_| "a password must be UTF-8".into())
+}
+
+fn unreadable(e: std::io::Error) -> String {
+    format!("cannot read the password: {e}")
+}

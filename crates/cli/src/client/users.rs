@@ -1,0 +1,339 @@
+//! `synod user`, `synod role` and `synod auth`, in the words of etcdctl's commands.
+
+use super::{Connect, bounds, password, show_in_line, table, text_or_base64};
+use crate::Outcome;
+use clap::{Args, Subcommand, ValueEnum};
+use serde_json::json;
+use synod_coord::prefix_range;
+use synod_etcd_proto::authpb::{Permission, permission};
+use synod_etcd_proto::etcdserverpb as pb;
+use synod_etcd_proto::etcdserverpb::auth_client::AuthClient;
+
+/// Arguments of `synod user`.
+#[derive(Args)]
+pub struct UserArgs {
+    #[command(subcommand)]
+    what: UserCommand,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+#[derive(Subcommand)]
+enum UserCommand {
+    /// All users
+    List,
+    /// The roles of a user
+    Get {
+        /// The user
+        name: String,
+    },
+    /// Add a user; the password is read from the terminal, or from standard input
+    Add {
+        /// The user's name
+        #[arg(value_parser = without_password)]
+        name: String,
+        /// The user logs in with a certificate only
+        #[arg(long)]
+        no_password: bool,
+    },
+    /// Change a user's password; it is read from the terminal, or from standard input
+    Passwd {
+        /// The user
+        name: String,
+    },
+    /// Delete a user
+    Delete {
+        /// The user
+        name: String,
+    },
+    /// Give a user a role
+    GrantRole {
+        /// The user
+        name: String,
+        /// The role
+        role: String,
+    },
+    /// Take a role from a user
+    RevokeRole {
+        /// The user
+        name: String,
+        /// The role
+        role: String,
+    },
+}
+
+/// etcdctl takes `NAME:PASSWORD`. Here that would put the password into the user's name.
+fn without_password(name: &str) -> Result<String, String> {
+    match name.contains(':') {
+        true => Err("give the name alone, and the password on standard input".into()),
+        false => Ok(name.to_owned()),
+    }
+}
+
+impl UserArgs {
+    pub(crate) async fn run(self) -> Outcome {
+        let c = &self.connect;
+        let mut auth = AuthClient::new(c.open().await?);
+        match self.what {
+            UserCommand::List => {
+                names(c, "user", &c.call(auth.user_list(pb::AuthUserListRequest {})).await?.users);
+            }
+            UserCommand::Get { name } => {
+                let user = c.call(auth.user_get(pb::AuthUserGetRequest { name })).await?;
+                names(c, "role", &user.roles);
+            }
+            UserCommand::Add { name, no_password } => {
+                let said = format!("user {name} was added");
+                let password = if no_password { String::new() } else { password::read(&name)? };
+                let add = pb::AuthUserAddRequest { name, password, ..Default::default() };
+                done(c, c.call(auth.user_add(add)).await, &said)?;
+            }
+            UserCommand::Passwd { name } => {
+                let said = format!("user {name} has a new password");
+                let password = password::read(&name)?;
+                let new =
+                    pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
+                done(c, c.call(auth.user_change_password(new)).await, &said)?;
+            }
+            UserCommand::Delete { name } => {
+                let said = format!("user {name} was deleted");
+                done(c, c.call(auth.user_delete(pb::AuthUserDeleteRequest { name })).await, &said)?;
+            }
+            UserCommand::GrantRole { name, role } => {
+                let said = format!("user {name} has the role {role}");
+                let grant = pb::AuthUserGrantRoleRequest { user: name, role };
+                done(c, c.call(auth.user_grant_role(grant)).await, &said)?;
+            }
+            UserCommand::RevokeRole { name, role } => {
+                let said = format!("user {name} no longer has the role {role}");
+                let revoke = pb::AuthUserRevokeRoleRequest { name, role };
+                done(c, c.call(auth.user_revoke_role(revoke)).await, &said)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Arguments of `synod role`.
+#[derive(Args)]
+pub struct RoleArgs {
+    #[command(subcommand)]
+    what: RoleCommand,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+#[derive(Subcommand)]
+enum RoleCommand {
+    /// All roles
+    List,
+    /// The rights of a role
+    Get {
+        /// The role
+        role: String,
+    },
+    /// Add a role without rights
+    Add {
+        /// The role's name
+        role: String,
+    },
+    /// Delete a role
+    Delete {
+        /// The role
+        role: String,
+    },
+    /// Give a role a right on keys
+    GrantPermission {
+        /// The role
+        role: String,
+        /// What its users may do
+        right: Right,
+        #[command(flatten)]
+        keys: Keys,
+    },
+    /// Take a right on keys from a role
+    RevokePermission {
+        /// The role
+        role: String,
+        #[command(flatten)]
+        keys: Keys,
+    },
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Right {
+    Read,
+    Write,
+    Readwrite,
+}
+
+#[derive(Args)]
+struct Keys {
+    /// The key, or the start of a range
+    key: String,
+    /// The end of the range (not included)
+    #[arg(conflicts_with = "prefix")]
+    end: Option<String>,
+    /// All keys that start with KEY
+    #[arg(long)]
+    prefix: bool,
+}
+
+impl Keys {
+    fn permission(&self, right: Right) -> Permission {
+        let (key, end) = bounds(&self.key, self.prefix, self.end.as_deref());
+        let kind = match right {
+            Right::Read => permission::Type::Read,
+            Right::Write => permission::Type::Write,
+            Right::Readwrite => permission::Type::Readwrite,
+        };
+        Permission { perm_type: kind.into(), key: key.into(), range_end: end.into() }
+    }
+}
+
+fn right_of(permission: &Permission) -> String {
+    permission.perm_type().as_str_name().to_lowercase()
+}
+
+fn keys_of(Permission { key, range_end, .. }: &Permission) -> String {
+    let first = show_in_line(key);
+    match &range_end[..] {
+        [] => first,
+        [0] if key[..] == [0] => "all keys".into(),
+        end if *end == prefix_range(key).end[..] => format!("{first}..."),
+        [0] => format!("{first} and all keys after it"),
+        end => format!("{first} up to {}", show_in_line(end)),
+    }
+}
+
+impl RoleArgs {
+    pub(crate) async fn run(self) -> Outcome {
+        let c = &self.connect;
+        let mut auth = AuthClient::new(c.open().await?);
+        match self.what {
+            RoleCommand::List => {
+                names(c, "role", &c.call(auth.role_list(pb::AuthRoleListRequest {})).await?.roles);
+            }
+            RoleCommand::Get { role } => {
+                rights(c, &c.call(auth.role_get(pb::AuthRoleGetRequest { role })).await?.perm);
+            }
+            RoleCommand::Add { role } => {
+                let said = format!("role {role} was added");
+                done(c, c.call(auth.role_add(pb::AuthRoleAddRequest { name: role })).await, &said)?;
+            }
+            RoleCommand::Delete { role } => {
+                let said = format!("role {role} was deleted");
+                done(c, c.call(auth.role_delete(pb::AuthRoleDeleteRequest { role })).await, &said)?;
+            }
+            RoleCommand::GrantPermission { role, right, keys } => {
+                let perm = keys.permission(right);
+                let said = format!("role {role} has {} on {}", right_of(&perm), keys_of(&perm));
+                let grant = pb::AuthRoleGrantPermissionRequest { name: role, perm: Some(perm) };
+                done(c, c.call(auth.role_grant_permission(grant)).await, &said)?;
+            }
+            RoleCommand::RevokePermission { role, keys } => {
+                let perm = keys.permission(Right::Read);
+                let said = format!("role {role} no longer has its right on {}", keys_of(&perm));
+                let Permission { key, range_end, .. } = perm;
+                let revoke = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
+                done(c, c.call(auth.role_revoke_permission(revoke)).await, &said)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Arguments of `synod auth`.
+#[derive(Args)]
+pub struct AuthArgs {
+    #[command(subcommand)]
+    what: AuthCommand,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+#[derive(Subcommand)]
+enum AuthCommand {
+    /// Whether requests need a user
+    Status,
+    /// From now on every request needs a user. Add the user root first
+    Enable,
+    /// From now on whoever reaches the cluster may do everything
+    Disable,
+}
+
+impl AuthArgs {
+    pub(crate) async fn run(self) -> Outcome {
+        let c = &self.connect;
+        let mut auth = AuthClient::new(c.open().await?);
+        let enabled = match self.what {
+            AuthCommand::Status => {
+                c.call(auth.auth_status(pb::AuthStatusRequest {})).await?.enabled
+            }
+            AuthCommand::Enable => {
+                let mut enabled = c.call(auth.auth_enable(pb::AuthEnableRequest {})).await;
+                // As etcdctl does it: a user root without that role is of no use.
+                if enabled.as_ref().is_err_and(|why| why.ends_with("does not have root role")) {
+                    let root = || "root".to_owned();
+                    // The role may exist already. If it is missing, the next call says so.
+                    let _ = c.call(auth.role_add(pb::AuthRoleAddRequest { name: root() })).await;
+                    let grant = pb::AuthUserGrantRoleRequest { user: root(), role: root() };
+                    c.call(auth.user_grant_role(grant)).await?;
+                    enabled = c.call(auth.auth_enable(pb::AuthEnableRequest {})).await;
+                }
+                enabled.map(|_| true).map_err(advised)?
+            }
+            AuthCommand::Disable => {
+                c.call(auth.auth_disable(pb::AuthDisableRequest {})).await.map(|_| false)?
+            }
+        };
+        match (c.json(), enabled) {
+            (true, _) => println!("{}", json!({ "enabled": enabled })),
+            (false, true) => println!("users are on: every request needs one"),
+            (false, false) => println!("users are off: requests need none"),
+        }
+        Ok(())
+    }
+}
+
+/// etcd's words, with the command that helps.
+fn advised(why: String) -> String {
+    let advice = match why.strip_prefix("etcdserver: ") {
+        Some("root user does not exist") => "add it with `synod user add root`",
+        Some("user name not found") => "`synod user list` shows all users",
+        Some("role name not found") => {
+            "`synod role list` shows all roles, `synod role add` adds one"
+        }
+        _ => return why,
+    };
+    format!("{why}; {advice}")
+}
+
+fn done<T>(connect: &Connect, answer: Outcome<T>, said: &str) -> Outcome {
+    answer.map_err(advised)?;
+    match connect.json() {
+        true => println!("{}", json!({ "done": said })),
+        false => println!("{}", show_in_line(said.as_bytes())),
+    }
+    Ok(())
+}
+
+fn names(connect: &Connect, kind: &str, all: &[String]) {
+    for name in all {
+        match connect.json() {
+            true => println!("{}", json!({ kind: name })),
+            false => println!("{}", show_in_line(name.as_bytes())),
+        }
+    }
+}
+
+fn rights(connect: &Connect, all: &[Permission]) {
+    if !connect.json() {
+        let rows: Vec<_> = all.iter().map(|one| [right_of(one), keys_of(one)]).collect();
+        return table::print(["RIGHT", "KEYS"], &rows);
+    }
+    for one in all {
+        let (key, end) = (text_or_base64(&one.key), text_or_base64(&one.range_end));
+        println!("{}", json!({ "right": right_of(one), "key": key, "range_end": end }));
+    }
+}

@@ -1,0 +1,95 @@
+//! What people type first works, or the answer names the right word.
+
+use crate::common::shell::{run, synod, text};
+use crate::common::{Cluster, output};
+use std::io::Write;
+use std::path::Path;
+use std::process::Stdio;
+
+fn program() -> &'static Path {
+    Path::new(env!("CARGO_BIN_EXE_synod"))
+}
+
+/// What a command prints that succeeds.
+fn says(at: &str, line: &str) -> String {
+    let done = run(at, &line.split(' ').collect::<Vec<_>>());
+    assert!(done.status.success(), "{line}: {}", text(&done.stderr));
+    text(&done.stdout)
+}
+
+/// Why a command fails.
+fn refuses(at: &str, line: &str) -> String {
+    let done = run(at, &line.split(' ').collect::<Vec<_>>());
+    assert!(!done.status.success(), "{line}: {}", text(&done.stdout));
+    text(&done.stderr)
+}
+
+#[test]
+fn words_of_other_tools_work() {
+    let cluster = Cluster::start(1);
+    let at = &cluster.endpoints();
+    for line in ["set app/a 1", "put app/b 2", "put app/c 3", "put other 4", "delete app/c"] {
+        says(at, line);
+    }
+    assert_eq!(says(at, "ls app/"), "app/a\napp/b\n");
+    assert_eq!(says(at, "rm other"), "1 deleted\n");
+    assert_eq!(says(at, "list"), "app/a\napp/b\n");
+
+    assert!(refuses(at, "file put /shop/config x").contains("add --parents"));
+    says(at, "file put /shop/config x --parents");
+    assert_eq!(says(at, "file cat shop/config"), "x\n");
+    assert_eq!(says(at, "file ls /"), "shop\n");
+    assert_eq!(says(at, "file ls /shop/"), "config\n");
+    says(at, "file rm /shop/config");
+    assert_eq!(says(at, "member ls"), says(at, "member list"));
+
+    assert_eq!(says(at, "lock nightly --try echo --shared -- x"), "--shared -- x\n");
+    assert_eq!(says(at, "lock nightly -- echo held"), "held\n");
+    assert!(refuses(at, "lock nightly --wait 60 -- true").contains("--wait=60"));
+
+    let version = |word| output(program(), &[word]);
+    assert_eq!(version("version"), version("--version"));
+}
+
+#[test]
+fn users_and_roles_need_no_other_program() {
+    let cluster = Cluster::start(1);
+    let at = &cluster.endpoints();
+    let with_password = |line: &str, password: &str| {
+        let mut command = synod(at, &line.split(' ').collect::<Vec<_>>());
+        let mut child =
+            command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("it runs");
+        writeln!(child.stdin.take().expect("a pipe"), "{password}").expect("it reads");
+        assert!(child.wait().expect("it ends").success(), "{line}");
+    };
+    assert!(refuses(at, "auth enable").contains("synod user add root"));
+    assert!(refuses(at, "user add root").contains("--no-password"));
+    assert!(refuses(at, "user add root:hush").contains("standard input"));
+    with_password("user add root", "hush");
+    with_password("user add ann", "first");
+    with_password("user passwd ann", "second");
+    assert!(refuses(at, "user grant-role ann app").contains("synod role add"));
+    says(at, "role add app");
+    says(at, "role grant-permission app readwrite app/ --prefix");
+    says(at, "role grant-permission app read b d");
+    says(at, "user grant-role ann app");
+    assert_eq!(says(at, "user list"), "ann\nroot\n");
+    assert_eq!(says(at, "user get ann -o json"), "{\"role\":\"app\"}\n");
+    assert_eq!(says(at, "role get app"), "readwrite  app/...\nread       b up to d\n");
+    assert!(says(at, "auth enable").starts_with("users are on"));
+
+    says(at, "put app/x 1 --user ann:second");
+    assert!(refuses(at, "put c 1 --user ann:second").contains("permission denied"));
+    let file = cluster.folder().join("backup.db");
+    let file = file.to_str().expect("a path");
+    let save = ["snapshot", "save", file, "--endpoints", at, "--user", "ann:second"];
+    let (saved, _, why) = output(program(), &save);
+    assert!(!saved && why.contains("role root"), "{why}");
+    says(at, "role revoke-permission app app/ --prefix --user root:hush");
+    assert!(refuses(at, "put app/x 2 --user ann:second").contains("permission denied"));
+    for line in ["user revoke-role ann app", "role delete app", "user delete ann", "auth disable"] {
+        says(at, &format!("{line} --user root:hush"));
+    }
+    assert_eq!(says(at, "user list") + &says(at, "role list"), "root\nroot\n");
+    assert_eq!(says(at, "auth status -o json"), "{\"enabled\":false}\n");
+}
