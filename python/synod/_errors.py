@@ -2,59 +2,110 @@
 
 from __future__ import annotations
 
-from typing import Any
+# gRPC's status codes.
+CANCELLED = 1
+UNKNOWN = 2
+DEADLINE_EXCEEDED = 4
+NOT_FOUND = 5
+ALREADY_EXISTS = 6
+PERMISSION_DENIED = 7
+ABORTED = 10
+UNIMPLEMENTED = 12
+UNAVAILABLE = 14
+UNAUTHENTICATED = 16
 
 
 class Error(Exception):
-    """What all errors of this package are."""
+    """The base of all errors of this package."""
 
 
 class Unavailable(Error):
-    """No endpoint answered."""
+    """No node answered in time."""
+
+
+class Uncertain(Unavailable):
+    """A node got the write and did not answer. The write may have happened."""
 
 
 class Busy(Error):
-    """Others had the lock or the office for as long as the caller wanted to wait."""
+    """Others had the lock, the office or the resources for as long as you wanted to wait."""
 
 
 class Lost(Error):
-    """The lock, the office or the session is held no more. Nothing was written."""
+    """The lock, the office, the lease or the session is gone. Nothing was written."""
 
 
 class Refused(Error):
     """The cluster refused the call."""
 
-    def __init__(self, text: str, code: int) -> None:
+    def __init__(self, text: str, code: int = UNKNOWN) -> None:
         super().__init__(text)
-        #: gRPC's number for the reason.
+        #: gRPC's status code.
         self.code = code
 
 
-# gRPC's numbers.
-DEADLINE_EXCEEDED = 4
-NOT_FOUND = 5
-PERMISSION_DENIED = 7
-ALREADY_EXISTS = 6
-FAILED_PRECONDITION = 9
-ABORTED = 10
-UNAVAILABLE = 14
-UNAUTHENTICATED = 16
+class Denied(Refused):
+    """The user is unknown, or lacks a right."""
 
 
-def of_answer(answer: dict[str, Any]) -> Error:
-    """The error that a node answered."""
-    text = str(answer.get("message", "")).removeprefix("synod: ")
-    code = int(answer.get("code", 2))
-    if code == UNAVAILABLE or text.endswith("rpc not supported for learner"):
-        return Unavailable(text)
-    if code in (DEADLINE_EXCEEDED, ABORTED):
-        return Busy(f"{text}: try again later, or wait longer")
-    if code == FAILED_PRECONDITION and "sequencer is stale" in text:
-        return Lost(f"{text}: stop what relies on it, and take it again")
-    if code == NOT_FOUND and "there is no session" in text:
-        return Lost(f"{text}: stop what relies on it, and begin again")
-    if code == UNAUTHENTICATED:
-        text += ": give Client the right user and password, or a user's certificate"
-    if code == PERMISSION_DENIED:
-        text += ": ask an administrator for a role that allows it"
-    return Refused(text, code)
+class Conflict(Refused):
+    """Somebody else has created or changed it. Nothing was written."""
+
+
+class Compacted(Refused):
+    """The revision is older than the history that the cluster keeps."""
+
+
+class NotDone(Unavailable):
+    """A node said that it did nothing, so even a write may go to another node."""
+
+
+class LoginExpired(Denied):
+    """The token is no longer valid. Nothing was done."""
+
+
+#: Servers' words, the error that they mean, and what to do. Many share a code, so the words decide.
+_BY_WORDS: tuple[tuple[str, type[Error], str], ...] = (
+    ("etcdserver: no leader", NotDone, "start a majority of the nodes"),
+    ("rpc not supported for learner", NotDone, "ask a member that votes"),
+    ("is starting on this node", NotDone, ""),
+    ("etcdserver: too many requests", NotDone, "send fewer at a time"),
+    ("the sequencer is stale", Lost, "stop the work that relies on the lock, and take it again"),
+    ("there is no session", Lost, "stop the work that relies on it, and begin again"),
+    ("requested lease not found", Lost, "it has expired or was revoked, so take a new one"),
+    ("invalid auth token", LoginExpired, "log in again"),
+    ("revision of auth store is old", LoginExpired, "log in again"),
+    ("user name is empty", LoginExpired, "give Client user= and password=, or cert= and key="),
+    ("authentication failed", Denied, "check the user and the password"),
+    ("is of generation", Conflict, "read the file again"),
+    ("revision has been compacted", Compacted, "read the current keys, and go on from there"),
+    ("database space exceeded", Refused, "delete keys and compact, or raise the quota"),
+    ("request is too large", Refused, "store large values as objects"),
+    ("ask for parents", Refused, "pass parents=True"),
+)
+
+_BY_CODE: dict[int, tuple[type[Error], str]] = {
+    CANCELLED: (Unavailable, ""),
+    UNAVAILABLE: (Unavailable, ""),
+    ABORTED: (Busy, "try again later, or pass a longer timeout"),
+    DEADLINE_EXCEEDED: (Busy, "try again later, or pass a longer timeout"),
+    ALREADY_EXISTS: (Conflict, ""),
+    PERMISSION_DENIED: (Denied, "ask an administrator for a role that allows it"),
+    UNAUTHENTICATED: (Denied, "give Client user= and password=, or cert= and key="),
+}
+
+#: In quotes, the servers repeat users' names and paths, which must not decide anything.
+_QUOTE = '"'
+
+
+def of_status(code: int, message: str) -> Error:
+    """The error for what a node answered."""
+    text = message.removeprefix("synod: ")
+    own = text.split(_QUOTE, 1)[0] + text.rsplit(_QUOTE, 1)[-1]
+    known = ((kind, advice) for words, kind, advice in _BY_WORDS if words in own)
+    kind, advice = next(known, _BY_CODE.get(code, (Refused, "")))
+    if own.startswith("context "):
+        # etcd gave up waiting for its own log, whatever code it says.
+        kind, advice = Unavailable, ""
+    text = f"{text}: {advice}" if advice else text
+    return kind(text, code) if issubclass(kind, Refused) else kind(text)

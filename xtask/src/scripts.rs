@@ -8,7 +8,7 @@ const FOR_PAGES: [&str; 2] = ["typescript@5.9.3", "eslint@9.39.1"];
 const FOR_PYTHON: [&str; 2] = ["ruff==0.14.5", "mypy==1.18.2"];
 
 const PAGES: &str = "crates/console/pages/console.js";
-const PROGRAMS: [&str; 14] = [
+const PROGRAMS: [&str; 13] = [
     "crates/cli/src/mapreduce/buckets.py",
     "crates/cli/src/mapreduce/spark.py",
     "crates/synod/tests/cluster/common/counting.py",
@@ -19,11 +19,19 @@ const PROGRAMS: [&str; 14] = [
     "crates/synod/tests/cluster/common/through.py",
     "crates/synod/tests/cluster/common/trees.py",
     "crates/synod/tests/cluster/common/wire.py",
-    "python/synod",
     "xtask/src/compare/deploys.py",
     "xtask/src/compare/locks.py",
-    "xtask/tests/cluster/client.py",
+    "xtask/tests/manual",
 ];
+
+/// Writes the package's messages and its blocking client; with `--check` it says whether they are
+/// current.
+const GENERATE: [&str; 3] = ["-B", "-m", "generate"];
+
+/// `cargo xtask python`.
+pub fn generate(root: &Path) -> Result<(), String> {
+    run(&root.join("python"), "python3", &GENERATE)
+}
 
 /// Checks all of them.
 pub fn check(root: &Path) -> Result<(), String> {
@@ -57,5 +65,10 @@ pub fn check(root: &Path) -> Result<(), String> {
     for program in PROGRAMS {
         run(root, &of_python("mypy"), &["--strict", "--ignore-missing-imports", program])?;
     }
-    Ok(())
+    // The package and what belongs to it have stricter rules, in `python/pyproject.toml`.
+    let package = root.join("python");
+    run(&package, "python3", &[&GENERATE[..], &["--check"]].concat())?;
+    run(&package, &of_python("ruff"), &["format", "--check", "--quiet", "--no-cache"])?;
+    run(&package, &of_python("ruff"), &["check", "--quiet", "--no-cache"])?;
+    run(&package, &of_python("mypy"), &["--cache-dir", "../target/lint/package"])
 }

@@ -10,6 +10,7 @@ mod moves;
 mod mutations;
 mod older;
 mod pages;
+mod python;
 mod secure;
 mod up;
 mod who;

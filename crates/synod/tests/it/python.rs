@@ -1,0 +1,17 @@
+//! The quick tests of the Python package, with this build's program.
+
+use std::path::Path;
+use std::process::Command;
+
+#[test]
+fn the_python_package_passes_its_quick_tests() {
+    let folder = Path::new(env!("CARGO_BIN_EXE_synod")).parent().expect("a folder");
+    let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap_or_default());
+    let done = Command::new("python3")
+        .args(["-B", "-m", "unittest", "discover", "-s", "tests/quick", "-t", "."])
+        .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../python"))
+        .env("PATH", path)
+        .output()
+        .expect("python3 runs");
+    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+}

@@ -1,0 +1,1 @@
+"""Writes the generated modules of the package: `cargo xtask python`."""

@@ -1,0 +1,21 @@
+"""Writes the generated modules. With `--check` it only says whether they are current."""
+
+import sys
+from pathlib import Path
+
+from . import blocking, messages
+
+ROOT = Path(__file__).resolve().parents[2]
+PACKAGE = ROOT / "python/synod"
+
+descriptors = (ROOT / "crates/etcd-proto/src/generated/descriptors.bin").read_bytes()
+gateway = (ROOT / "crates/door-etcd/src/gateway.rs").read_text(encoding="utf-8")
+for name, text in (
+    ("api.py", messages.module(descriptors, gateway)),
+    ("_blocking.py", blocking.module(PACKAGE / "aio")),
+):
+    path = PACKAGE / name
+    if sys.argv[1:] != ["--check"]:
+        path.write_text(text, encoding="utf-8")
+    elif not path.exists() or path.read_text(encoding="utf-8") != text:
+        sys.exit(f"{path.relative_to(ROOT)} is out of date: run `cargo xtask python`")

@@ -1,0 +1,91 @@
+"""Lets blocking code use `synod.aio`, whose event loop runs on one thread of this process.
+
+That thread also renews sessions, whatever the program's own threads do meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+import threading
+from collections.abc import Awaitable, Coroutine
+from typing import Any, Callable, ClassVar, Optional
+
+#: How long an interrupted call may take to give back what it holds, in seconds.
+CLEAN_UP_WITHIN = 3.0
+
+_lock = threading.Lock()
+_loop: Optional[asyncio.AbstractEventLoop] = None
+
+
+def _forget_loop() -> None:
+    """A forked child has no thread for its parent's loop, and must not touch its sockets."""
+    global _lock, _loop
+    _lock, _loop = threading.Lock(), None
+
+
+os.register_at_fork(after_in_child=_forget_loop)
+
+
+def _running_loop() -> asyncio.AbstractEventLoop:
+    global _loop
+    with _lock:
+        if _loop is None:
+            loop = asyncio.new_event_loop()
+            threading.Thread(target=loop.run_forever, name="synod", daemon=True).start()
+            _loop = loop
+        return _loop
+
+
+def _run(work: Coroutine[Any, Any, Any]) -> Any:
+    over = threading.Event()
+
+    async def to_its_end() -> Any:
+        try:
+            return await work
+        finally:
+            over.set()
+
+    future = asyncio.run_coroutine_threadsafe(to_its_end(), _running_loop())
+    try:
+        return future.result()
+    except BaseException:
+        # After Ctrl-C, a call that waits for a lock has to leave the queue.
+        if future.cancel():
+            over.wait(CLEAN_UP_WITHIN)
+        raise
+
+
+def _off_the_loop(function: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
+    """A user's function may block, or call the client. So may a generator that it returns."""
+    return lambda *arguments: asyncio.to_thread(lambda: list(function(*arguments)))
+
+
+class Blocking:
+    """The base of the generated classes. Each stands for an object of its namesake in `aio`."""
+
+    _classes: ClassVar[dict[type, type[Blocking]]] = {}
+    _inner: Any
+
+    def __init_subclass__(cls, of: Optional[type] = None) -> None:
+        super().__init_subclass__()
+        if of is not None:
+            Blocking._classes[of] = cls
+
+    @staticmethod
+    def _wrap(result: Any) -> Any:
+        kind = Blocking._classes.get(type(result))
+        if kind is None:
+            return result
+        wrapped = object.__new__(kind)
+        wrapped._inner = result
+        return wrapped
+
+    def _get(self, name: str) -> Any:
+        return self._wrap(getattr(self._inner, name))
+
+    def _call(self, method: str, /, *arguments: Any, **named: Any) -> Any:
+        passed = (_off_the_loop(one) if callable(one) else one for one in arguments)
+        result = getattr(self._inner, method)(*passed, **named)
+        return self._wrap(_run(result) if inspect.iscoroutine(result) else result)

@@ -1,0 +1,57 @@
+"""The state of a job, from what `synod job status --output json` prints."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, Optional
+
+
+@dataclass(frozen=True)
+class TaskStatus:
+    """The state of one task of a job."""
+
+    number: int
+    #: `waiting`, `granted`, `running` or `ended`.
+    state: str
+    #: Where it runs or ran; empty while it waits.
+    node: str
+    #: Why it ended, such as `exited`, `out_of_memory` or `stopped`; empty until then.
+    end: str
+    #: None unless it has exited by itself.
+    exit_code: Optional[int]
+    #: The end of its standard error, once it has ended.
+    stderr: str
+
+
+@dataclass(frozen=True)
+class JobStatus:
+    """The state of a job."""
+
+    name: str
+    #: `waits`, `runs`, `stopping`, `stopped`, `done` or `failed`.
+    state: str
+    tasks: list[TaskStatus]
+    #: All that the command prints, with the reason why tasks wait in `why`.
+    details: dict[str, Any] = field(repr=False)
+
+    @property
+    def ended(self) -> bool:
+        """Whether no task runs or will run."""
+        return self.state in ("stopped", "done", "failed")
+
+
+def _task(told: dict[str, Any]) -> TaskStatus:
+    state = (told["record"] or {}).get("state", {})
+    end = state.get("end", {})
+    return TaskStatus(
+        number=told["task"],
+        state=state.get("state", "waiting"),
+        node=state.get("node", ""),
+        end=end.get("why", ""),
+        exit_code=end.get("code"),
+        stderr=state.get("stderr", ""),
+    )
+
+
+def status_of(told: dict[str, Any]) -> JobStatus:
+    return JobStatus(told["job"]["name"], told["state"], list(map(_task, told["tasks"])), told)

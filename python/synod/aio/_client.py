@@ -1,0 +1,223 @@
+"""The client: where everything else begins."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Optional, TypeVar, Union
+
+from .. import api
+from .._keys import Change, Entries
+from .._settings import File, Settings
+from .._txn import Condition, Found, Holder, Operation, Outcome, bounds, sequencer_of
+from .._wire import Call, Data, R, raw
+from . import _keys
+from ._elections import Election
+from ._files import Files
+from ._holds import Grant, Lock
+from ._jobs import Jobs
+from ._keys import Decide
+from ._leases import Lease, Session
+from ._outside import Outside
+from ._services import Service
+from ._stream import Stream
+from ._transport import Transport, header
+
+S = TypeVar("S", bound="Client")
+
+
+class Client:
+    """A cluster of Synod or of etcd. It connects at the first call.
+
+    With etcd, only keys, watches, leases, transactions and `call` work.
+    """
+
+    def __init__(
+        self,
+        endpoints: Union[str, Iterable[str], None] = None,
+        *,
+        ca: Optional[File] = None,
+        cert: Optional[File] = None,
+        key: Optional[File] = None,
+        user: Optional[str] = None,
+        password: Optional[str] = None,
+        timeout: float = 10.0,
+        discover: bool = True,
+    ) -> None:
+        """What you leave out is taken from the variables of the `synod` command; "" is none.
+
+        `ca` is the authority that signed the nodes' certificates; `cert` and `key` are your own.
+        A call tries the nodes for `timeout` seconds. With `discover`, the client also uses the
+        members that `endpoints` does not name.
+        """
+        settings = Settings(endpoints, (ca, cert, key), user, password)
+        self._transport = Transport(settings, timeout, discover)
+
+    async def get(self, key: Data) -> Optional[bytes]:
+        """The value of a key; None if there is no such key."""
+        entry = await self.entry(key)
+        return None if entry is None else entry.value
+
+    async def entry(self, key: Data, *, revision: int = 0) -> Optional[api.KeyValue]:
+        """A key with its value, revisions and lease: now, or at an earlier `revision`."""
+        found = await self._transport.read(api.RangeRequest(raw(key), revision=revision))
+        return found.kvs[0] if found.kvs else None
+
+    async def entries(self, prefix: Data, *, revision: int = 0, keys_only: bool = False) -> Entries:
+        """All keys that begin with `prefix`, as they were at one revision."""
+        request = api.RangeRequest(*bounds(prefix, True), revision=revision, keys_only=keys_only)
+        return await _keys.read_range(self._transport, request)
+
+    async def put(
+        self, key: Data, value: Data, *, lease: int = 0, holder: Optional[Holder] = None
+    ) -> int:
+        """Writes a key; the revision of the write.
+
+        With the `id` of a lease or a session, the key ends when that does. With a `holder`, the
+        cluster writes only if that lock or office is still held; otherwise `Lost` is raised.
+        """
+        request = api.PutRequest(raw(key), raw(value), lease)
+        written = await self._transport.write(request, sequencer_of(holder))
+        return _keys.revision_of(written.header)
+
+    async def delete(
+        self, key: Data, *, prefix: bool = False, holder: Optional[Holder] = None
+    ) -> int:
+        """Deletes a key, or all keys that begin with it; how many there were."""
+        request = api.DeleteRangeRequest(*bounds(key, prefix))
+        return (await self._transport.write(request, sequencer_of(holder))).deleted
+
+    async def txn(
+        self,
+        when: Iterable[Condition] = (),
+        then: Iterable[Operation] = (),
+        otherwise: Iterable[Operation] = (),
+        *,
+        holder: Optional[Holder] = None,
+    ) -> Outcome:
+        """Checks conditions and carries out one of two lists of operations, in one step.
+
+        The keys may lie in several cells. Then reads come before writes, and `holder` is refused.
+        """
+        return await _keys.txn(self._transport, when, then, otherwise, sequencer_of(holder))
+
+    async def transact(
+        self, keys: Iterable[Data], decide: Decide, *, holder: Optional[Holder] = None
+    ) -> Found:
+        """Reads keys, and carries out the operations that `decide` returns for their values.
+
+        If somebody changes one of the keys meanwhile, `decide` is called again with the new values.
+        The result is what it was last called with.
+        """
+        if isinstance(keys, (str, bytes)):
+            raise TypeError(f"give a list of keys, such as [{keys!r}]")
+        return await _keys.transact(self._transport, list(keys), decide, sequencer_of(holder))
+
+    def watch(
+        self, key: Data, *, prefix: bool = False, start_revision: int = 0, previous: bool = False
+    ) -> Stream[Change]:
+        """Each change of a key, or of all keys that begin with it, once and in order.
+
+        It begins now, or at `start_revision`. With `previous`, changes have the old entry, too.
+        """
+        create = api.WatchCreateRequest(*bounds(key, prefix), start_revision, prev_kv=previous)
+        return _keys.watch(self._transport, create)
+
+    def lease(self, ttl: int = 10) -> Lease:
+        """A lease for a `with` block. If this process dies, it ends after `ttl` seconds."""
+        return Lease(self._transport, ttl)
+
+    def session(self, name: str = "", *, ttl: int = 12) -> Session:
+        """A session for a `with` block. If this process dies, it ends after `ttl` seconds."""
+        return Session(self._transport, ttl, name)
+
+    def lock(
+        self,
+        name: str,
+        *,
+        shared: bool = False,
+        ttl: int = 12,
+        lock_delay: int = 0,
+        owner: str = "",
+        timeout: Optional[float] = None,
+    ) -> Lock:
+        """A lock. Its `with` block begins when this process holds it.
+
+        If this process dies, others get the lock after `ttl` seconds, and `lock_delay` more. After
+        `timeout` seconds of waiting, `Busy` is raised; 0 does not wait. `owner` is shown to people.
+        """
+        session = Session(self._transport, ttl, owner, lock_delay)
+        return Lock(self._transport, session, timeout, name, shared)
+
+    def election(self, name: str) -> Election:
+        """An election, in which one of several processes leads."""
+        return Election(self._transport, name)
+
+    def service(self, name: str) -> Service:
+        """A service: register an instance of it, or find the instances."""
+        return Service(self._transport, name)
+
+    @property
+    def files(self) -> Files:
+        """The cluster's small files."""
+        return Files(self._transport)
+
+    @property
+    def jobs(self) -> Jobs:
+        """The cluster's jobs and deployments."""
+        return Jobs(self._transport)
+
+    def resources(
+        self,
+        *,
+        cores: float = 0.0,
+        memory: int = 0,
+        disk: int = 0,
+        gpus: Union[int, api.GpuNeeds] = 0,
+        ports: Sequence[int] = (),
+        licences: Optional[Mapping[str, int]] = None,
+        where: Optional[Mapping[str, str]] = None,
+        queue: str = "",
+        priority: Optional[int] = None,
+        ttl: int = 10,
+        timeout: Optional[float] = None,
+    ) -> Grant:
+        """A part of one machine. Its `with` block begins when the scheduler has granted it.
+
+        `memory` and `disk` are bytes, and port 0 is any port. `where` names attributes that the
+        node must have, such as `{"node": "n1"}`. `ttl` and `timeout` are as for a lock.
+        """
+        needs = api.ResourceNeeds(
+            cores_milli=round(cores * 1000),
+            memory=memory,
+            disk=disk,
+            gpus=(api.GpuNeeds(gpus) if gpus else None) if isinstance(gpus, int) else gpus,
+            ports=list(ports),
+            licences=dict(licences or {}),
+            constraints=[api.NodeConstraint(*pair) for pair in (where or {}).items()],
+        )
+        request = api.ResourceAcquireRequest(needs=needs, queue=queue, priority=priority)
+        return Grant(self._transport, self.session(ttl=ttl), timeout, request)
+
+    def outside(self, prefix: str = "outside/", *, ttl: int = 12) -> Outside:
+        """A transaction over other databases, for a `with` block. Its keys begin with `prefix`."""
+        return Outside(self._transport, self.session(ttl=ttl), prefix)
+
+    async def call(self, request: Call[R], *, cell: str = "", repeat: bool = False) -> R:
+        """Sends any request of `synod.api` that has one answer; to one `cell` if you name it.
+
+        Set `repeat` if it does no harm to carry it out twice. It is then sent to the next node even
+        if the first one may have got it.
+        """
+        if not isinstance(request, Call):
+            raise TypeError(f"{type(request).__name__} is not a request with one answer")
+        return await self._transport.call(request, header("synod-cell", cell), repeat)
+
+    async def close(self) -> None:
+        """Closes idle connections now, and not after half a minute. The client stays usable."""
+        self._transport.close()
+
+    async def __aenter__(self: S) -> S:
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await self.close()

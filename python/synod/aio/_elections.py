@@ -1,0 +1,119 @@
+"""Elections: one of several processes leads."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import shlex
+from typing import Optional
+
+from .. import api
+from .._errors import Busy, Refused, Unavailable
+from .._wire import Data, raw
+from ._holds import Lock, new_attempt
+from ._leases import Session, log
+from ._stream import Feed, Stream
+from ._tasks import PAUSE, first, now
+from ._transport import Transport
+
+#: The shortest time in which a free office can be won, in seconds. A campaign has no "try".
+CAMPAIGN_MIN = 1.0
+
+
+def _observe(transport: Transport, name: str) -> Stream[api.ElectionObserveResponse]:
+    async def produce(feed: Feed[api.ElectionObserveResponse]) -> None:
+        await transport.follow(lambda: api.ElectionObserveRequest(name.encode()), feed.put)
+
+    return Stream(produce)
+
+
+class Office(Lock):
+    """The lock that an election's leader holds.
+
+    `held` also turns false when a better candidate preempts this one. That one leads when the
+    `with` block has ended.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        session: Session,
+        timeout: Optional[float],
+        stand: api.ElectionStandRequest,
+    ) -> None:
+        super().__init__(transport, session, timeout, stand.name.decode())
+        self._stand = stand
+
+    async def proclaim(self, value: Data) -> None:
+        """Changes what observers see of this leader."""
+        await self._transport.read(api.ElectionProclaimRequest(self.sequencer, raw(value)))
+
+    async def _take(self) -> int:
+        stand = dataclasses.replace(self._stand, session=self._session.id)
+        await self._transport.read(stand)
+        value = stand.owner.encode()
+        campaign = api.ElectionCampaignRequest(stand.name, stand.session, value, new_attempt())
+        left = None if self._timeout is None else max(self._until - now(), CAMPAIGN_MIN)
+        try:
+            won = await first(self._transport.wait(lambda: campaign), timeout=left)
+        except TimeoutError:
+            raise Busy(
+                f"the office {self._name!r} was not free within {self._timeout} s: "
+                f"`synod elect {shlex.quote(self._name)} --show` says who leads"
+            ) from None
+        self._sequencer, self._key = won.sequencer, won.key
+        return won.token
+
+    async def _taken_away(self) -> None:
+        await first(super()._taken_away(), self._preempted())
+
+    async def _preempted(self) -> None:
+        while True:
+            try:
+                async with _observe(self._transport, self._name) as states:
+                    async for state in states:
+                        rivals = (c for c in state.candidates if c.preempts and not c.failing)
+                        if any(rival.priority > self._stand.priority for rival in rivals):
+                            return
+            except Unavailable:
+                await asyncio.sleep(PAUSE)
+            except Refused as why:
+                log.warning("cannot follow the election %r: %s", self._name, why)
+                await asyncio.Event().wait()
+
+
+class Election:
+    """An election."""
+
+    def __init__(self, transport: Transport, name: str) -> None:
+        self._transport, self._name = transport, name
+
+    def lead(
+        self,
+        candidate: str,
+        *,
+        priority: int = 0,
+        preempt: bool = False,
+        ttl: int = 10,
+        timeout: Optional[float] = None,
+    ) -> Office:
+        """The leader's office. Its `with` block begins when this candidate leads.
+
+        The greatest priority wins, and then the candidate that has stood the longest. With
+        `preempt`, a leader with a smaller priority is asked to resign. If this process dies,
+        another leads after `ttl` seconds. After `timeout` seconds of waiting, `Busy` is raised.
+        """
+        stand = api.ElectionStandRequest(
+            self._name.encode(), priority=priority, preempts=preempt, owner=candidate
+        )
+        return Office(self._transport, Session(self._transport, ttl, candidate), timeout, stand)
+
+    async def leader(self) -> Optional[str]:
+        """The name of the leader, or what it has proclaimed since; None if nobody leads."""
+        async with self.observe() as states:
+            leader = (await states.__anext__()).leader
+        return None if leader is None else leader.value.decode(errors="replace")
+
+    def observe(self) -> Stream[api.ElectionObserveResponse]:
+        """The leader and the candidates: now, and after each change."""
+        return _observe(self._transport, self._name)

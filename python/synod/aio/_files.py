@@ -1,0 +1,93 @@
+"""Small files."""
+
+from __future__ import annotations
+
+from typing import Optional
+
+from .. import _errors, api
+from .._errors import Conflict, Refused
+from .._txn import Holder, sequencer_of
+from .._wire import Data, raw
+from ._stream import Feed, Stream
+from ._transport import Transport
+
+#: Names in one answer.
+PAGE = 1_000
+#: Seconds that a server lets a write wait for other clients' caches.
+CACHES_WITHIN = 15.0
+
+
+class Files:
+    """The cluster's tree of small files. Slashes at the ends of a path are ignored."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+
+    async def get(self, path: str) -> Optional[bytes]:
+        """The contents of a file; None if there is no such file."""
+        entry = await self.entry(path)
+        return None if entry is None else entry.contents
+
+    async def entry(self, path: str) -> Optional[api.FileNode]:
+        """A file with its contents and its generation; None if there is no such file."""
+        return (await self._transport.read(api.FileGetRequest(path.strip("/")))).node
+
+    async def set(
+        self,
+        path: str,
+        contents: Data,
+        *,
+        generation: int = 0,
+        new: bool = False,
+        parents: bool = False,
+        session: int = 0,
+        holder: Optional[Holder] = None,
+    ) -> int:
+        """Writes a file; its new generation.
+
+        `Conflict` is raised if the file is not of `generation`, or exists although `new` is set.
+        `parents` creates the files above it. With the `id` of a `session`, it ends when that does.
+        """
+        request = api.FileSetRequest(
+            path.strip("/"), raw(contents), new, generation, session, sequencer_of(holder), parents
+        )
+        try:
+            return (await self._transport.write(request, waits=CACHES_WITHIN)).generation
+        except Refused as refused:
+            if generation and 'there is no node "' in str(refused):
+                raise Conflict(f"{refused}: somebody has deleted it", refused.code) from None
+            raise
+
+    async def delete(
+        self, path: str, *, generation: int = 0, holder: Optional[Holder] = None
+    ) -> bool:
+        """Deletes a file that has none below it; whether there was one."""
+        request = api.FileDeleteRequest(path.strip("/"), generation, sequencer_of(holder))
+        try:
+            await self._transport.write(request, waits=CACHES_WITHIN)
+        except Refused as refused:
+            if refused.code != _errors.NOT_FOUND:
+                raise
+            return False
+        return True
+
+    async def children(self, path: str = "") -> list[str]:
+        """The names of the files directly below one, in order."""
+        request, names = api.FileListRequest(path.strip("/"), limit=PAGE), []
+        while True:
+            page = await self._transport.read(request)
+            names += [child.name for child in page.children]
+            if not page.more or not page.children:
+                return names
+            request.after = names[-1]
+
+    def watch(self, path: str) -> Stream[api.FileEvent]:
+        """What happens to a file, to those directly below it, and to the lock of the same name.
+
+        An event of kind `BEGUN` comes first, and after each reconnection: read the file again then.
+        """
+
+        async def produce(feed: Feed[api.FileEvent]) -> None:
+            await self._transport.follow(lambda: api.FileEventsRequest(path.strip("/")), feed.put)
+
+        return Stream(produce)

@@ -1,0 +1,130 @@
+"""Leases and sessions: what lasts for as long as this process renews it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import socket
+from typing import NoReturn, Optional, TypeVar
+
+from .. import api
+from .._errors import Error, Lost, Unavailable
+from ._tasks import PAUSE, first, happens, now, stop
+from ._transport import Transport
+
+S = TypeVar("S", bound="Lease")
+
+#: The part of the time to live that is left for clocks whose rates differ.
+MARGIN = 0.01
+#: Renewals within the time to live. All but one may fail.
+RENEWALS = 3
+#: Seconds for giving it back. After that the cluster ends it when its time is over.
+CLOSE_WITHIN = 3.0
+
+log = logging.getLogger("synod")
+
+
+def own_name() -> str:
+    return f"{socket.gethostname()}:{os.getpid()}"
+
+
+class Lease:
+    """A lease that is renewed inside its `with` block. Its keys are deleted when it ends."""
+
+    def __init__(self, transport: Transport, ttl: int) -> None:
+        if ttl != int(ttl) or ttl < 1:
+            raise ValueError(f"ttl is {ttl}: give a whole number of seconds, 1 or more")
+        self._transport = transport
+        self._ttl = int(ttl)
+        self._id = 0
+        self._safe_until = 0.0
+        self._keeper: Optional[asyncio.Task[None]] = None
+
+    @property
+    def id(self) -> int:
+        """Its number, as `put(..., lease=...)` takes it."""
+        if not self._id:
+            raise Lost("it has not begun or is closed: use it inside its `with` block")
+        return self._id
+
+    @property
+    def alive(self) -> bool:
+        """Whether you can rely on it at this moment."""
+        return now() < self._safe_until
+
+    async def wait_lost(self, timeout: Optional[float] = None) -> bool:
+        """Waits until `alive` is false, for `timeout` seconds at most; whether it is."""
+        return await happens(self._doubt(), timeout) or not self.alive
+
+    async def _doubt(self) -> None:
+        while self.alive and self._keeper is not None:
+            await asyncio.wait([self._keeper], timeout=self._safe_until - now())
+
+    async def _end(self) -> NoReturn:
+        """Raises when the cluster has ended it."""
+        if self._keeper is not None:
+            await asyncio.wait([self._keeper])
+        raise Lost("the session has ended: begin again")
+
+    async def _open(self) -> tuple[int, int]:
+        granted = await self._transport.read(api.LeaseGrantRequest(self._ttl))
+        return granted.id, granted.ttl
+
+    async def _renew(self, timeout: float) -> int:
+        return (await self._transport.read(api.LeaseKeepAliveRequest(self._id), timeout)).ttl
+
+    async def _close(self, number: int) -> None:
+        await self._transport.read(api.LeaseRevokeRequest(number))
+
+    async def _keep(self, sent: float, ttl: int) -> None:
+        while ttl > 0:
+            await asyncio.sleep(max(sent + ttl / RENEWALS - now(), PAUSE))
+            # The servers count from later on, so this process stops first.
+            sending = now()
+            try:
+                ttl = await self._renew(ttl / 2)
+            except Lost:
+                ttl = 0
+            except Error as why:
+                log.info("cannot renew %x: %s", self._id, why)
+                # Asking again at once helps against a lost node, and not against a refusal.
+                sent = sent if isinstance(why, Unavailable) else sending
+                continue
+            sent, self._safe_until = sending, sending + max(ttl, 0) * (1 - MARGIN)
+
+    async def __aenter__(self: S) -> S:
+        if self._keeper is not None:
+            raise RuntimeError("it is in use already: make another one")
+        sent = now()
+        self._id, ttl = await self._open()
+        self._safe_until = sent + ttl * (1 - MARGIN)
+        self._keeper = asyncio.create_task(self._keep(sent, ttl))
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        keeper, number = self._keeper, self._id
+        self._keeper, self._id, self._safe_until = None, 0, 0.0
+        await stop(keeper)
+        self._safe_until = 0.0
+        with contextlib.suppress(Error, TimeoutError):
+            await first(self._close(number), timeout=CLOSE_WITHIN)
+
+
+class Session(Lease):
+    """A lease with a name, which `synod session list` shows. Files can end with it, too."""
+
+    def __init__(self, transport: Transport, ttl: int, name: str, lock_delay: int = 0) -> None:
+        super().__init__(transport, ttl)
+        self._request = api.SessionOpenRequest(self._ttl, lock_delay, name or own_name())
+
+    async def _open(self) -> tuple[int, int]:
+        opened = await self._transport.read(self._request)
+        return opened.session, opened.ttl_s
+
+    async def _renew(self, timeout: float) -> int:
+        return (await self._transport.read(api.SessionKeepAliveRequest(self._id), timeout)).ttl_s
+
+    async def _close(self, number: int) -> None:
+        await self._transport.read(api.SessionCloseRequest(number))

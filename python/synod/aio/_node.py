@@ -1,0 +1,197 @@
+"""One node of a cluster: its idle connections, and a request to it with the answers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import ssl
+from typing import Any, NoReturn, Optional
+
+from .. import _errors
+from .._errors import Error, NotDone, Refused, Unavailable
+from .._settings import Endpoint
+from .._wire import R, Request, Streaming, answer_to, encode
+from ._http import Connection
+from ._tasks import first, now
+
+#: Connections that are kept for later calls, and for how many seconds. Synod closes them at 75.
+IDLE_MAX = 16
+IDLE_FOR = 30.0
+#: Bytes of JSON in one answer.
+ANSWER_BYTES_MAX = 1 << 30
+#: While a call waits, a node that said nothing for so many seconds is asked for a sign of life.
+QUIET = 3.0
+
+_TLS_ADVICE = "if it uses TLS, pass ca= (`synod certificate USER` writes the files)"
+
+
+class Node:
+    def __init__(self, endpoint: Endpoint, tls: Optional[ssl.SSLContext], trusted: bool) -> None:
+        self.endpoint = endpoint
+        #: Whether it is known to belong to the cluster.
+        self.trusted = trusted
+        #: When it last sent something; 0 if it never did.
+        self.heard = 0.0
+        self._tls = tls
+        self._idle: dict[Connection, asyncio.TimerHandle] = {}
+        self._probe: Optional[asyncio.Task[bool]] = None
+
+    async def connection(self) -> Connection:
+        while self._idle:
+            connection, timer = self._idle.popitem()
+            # Others are those of an earlier `asyncio.run`, or of the parent of a forked process.
+            if connection.loop is asyncio.get_running_loop():
+                timer.cancel()
+                if connection.reusable:
+                    return connection
+                connection.close()
+        return await Connection.open(self.endpoint, self._tls)
+
+    def give_back(self, connection: Connection) -> None:
+        if connection.reusable and len(self._idle) < IDLE_MAX:
+            self._idle[connection] = connection.loop.call_later(IDLE_FOR, self._drop, connection)
+        else:
+            connection.close()
+
+    def _drop(self, connection: Connection) -> None:
+        timer = self._idle.pop(connection, None)
+        if timer is not None and connection.loop is asyncio.get_running_loop():
+            timer.cancel()
+            connection.close()
+
+    def close(self) -> None:
+        for connection in list(self._idle):
+            self._drop(connection)
+
+    async def falls_silent(self) -> NoReturn:
+        """Raises when the node hangs. Its kernel would keep the connections open for ever."""
+        while True:
+            await asyncio.sleep(QUIET)
+            if now() - self.heard < QUIET:
+                continue
+            loop, probe = asyncio.get_running_loop(), self._probe
+            if probe is None or probe.done() or probe.get_loop() is not loop:
+                probe = self._probe = loop.create_task(self._lives())
+            if not await asyncio.shield(probe):
+                raise Unavailable("it has stopped answering")
+
+    async def _lives(self) -> bool:
+        exchange = Exchange(self)
+        try:
+            await first(exchange.begin("GET /version", {}, b""), timeout=QUIET)
+        except (Unavailable, TimeoutError):
+            return False
+        finally:
+            exchange.close()
+        return True
+
+    def explained(self, cause: Exception) -> Unavailable:
+        """What a failure of the connection means."""
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            return NotDone(f"{cause.verify_message}: pass the nodes' authority as ca=")
+        if isinstance(cause, ssl.SSLError):
+            return Unavailable(f"TLS failed ({cause.reason}): check https://, cert= and key=")
+        if isinstance(cause, (EOFError, ValueError, ConnectionResetError, BrokenPipeError)):
+            if self.heard:
+                return Unavailable("the node went away before it had answered")
+            advice = "it may want cert= and key=" if self.endpoint.secure else _TLS_ADVICE
+            return Unavailable(f"it gave no answer in HTTP: {advice}")
+        if isinstance(cause, ConnectionError) and cause.errno:
+            return Unavailable(os.strerror(cause.errno))
+        return Unavailable(str(cause))
+
+
+class Exchange:
+    """A request to a node, and its answers. Whoever makes one closes it."""
+
+    def __init__(self, node: Node) -> None:
+        self.node = node
+        #: Whether the node may have read the request.
+        self.sent = False
+        self._connection: Optional[Connection] = None
+        self._status = 0
+        self._unread = bytearray()
+
+    async def begin(self, start: str, headers: dict[str, str], body: bytes) -> None:
+        self.close()
+        headers = {"Host": self.node.endpoint.address, **headers}
+        try:
+            self._connection = await self.node.connection()
+            self.sent = True
+            self._status = await self._connection.request(start, headers, body)
+        except (OSError, EOFError, ValueError) as cause:
+            raise self.node.explained(cause) from cause
+        self.node.heard = now()
+
+    async def ask(self, request: Request[R], headers: dict[str, str]) -> R:
+        """Sends the request; its first answer."""
+        body = json.dumps(encode(request)).encode()
+        headers = {"Content-Type": "application/json", **headers}
+        await self.begin(f"POST {request._path}", headers, body)
+        return await self.next(request)
+
+    async def next(self, request: Request[R]) -> R:
+        """The next answer."""
+        streams = isinstance(request, Streaming)
+        line = await self._line(to_the_end=not streams)
+        try:
+            told = json.loads(line)
+        except ValueError:
+            told = None
+        answer = told.get("result") if streams and isinstance(told, dict) else told
+        if self._status != 200 or not isinstance(answer, dict):
+            raise self._failure(request, told, line)
+        return answer_to(request, answer)
+
+    async def finish(self) -> None:
+        """Reads the end of a stream that has one answer, so that its connection can be reused."""
+        await self._line(to_the_end=True)
+
+    async def _line(self, to_the_end: bool) -> bytes:
+        assert self._connection is not None
+        searched = 0
+        while to_the_end or (end := self._unread.find(b"\n", searched) + 1) == 0:
+            searched = len(self._unread)
+            if searched > ANSWER_BYTES_MAX:
+                raise Refused(f"the answer has over {ANSWER_BYTES_MAX} bytes: ask for fewer keys")
+            try:
+                piece = await self._connection.piece()
+            except (OSError, EOFError, ValueError) as cause:
+                raise self.node.explained(cause) from cause
+            if not piece:
+                end = searched
+                break
+            self.node.heard = now()
+            self._unread += piece
+        line = bytes(self._unread[:end])
+        del self._unread[:end]
+        return line
+
+    def _failure(self, request: Request[Any], told: Any, line: bytes) -> Error:
+        if isinstance(told, dict) and isinstance(told.get("error"), dict):
+            told = told["error"]
+        text = line[:200].decode(errors="replace").strip()
+        if isinstance(told, dict) and isinstance(told.get("message"), str):
+            text = told["message"]
+            code = told.get("code", told.get("grpc_code"))
+            if text != "Not Found" and isinstance(code, int):
+                return _errors.of_status(code, text)
+        if self._status == 404:
+            advice = "it is not a port for clients, or its JSON gateway is turned off"
+            if request._path.startswith("/synod/"):
+                advice = "this call needs Synod, in the version of this package"
+            where = self.node.endpoint.address
+            return Refused(f"{where} has no {request._path}: {advice}", _errors.UNIMPLEMENTED)
+        if "HTTP request to an HTTPS server" in text:
+            return NotDone(_TLS_ADVICE)
+        if self._status >= 500 or not text:
+            return Unavailable(text or "the node ended the call without an answer")
+        codes = {401: _errors.UNAUTHENTICATED, 403: _errors.PERMISSION_DENIED}
+        return _errors.of_status(codes.get(self._status, _errors.UNKNOWN), text)
+
+    def close(self) -> None:
+        connection, self._connection = self._connection, None
+        self._unread.clear()
+        if connection is not None:
+            self.node.give_back(connection)

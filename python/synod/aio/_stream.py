@@ -1,0 +1,113 @@
+"""A stream of events, read ahead by a task so that waiting for one can be given up safely."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import weakref
+from collections import deque
+from collections.abc import Coroutine
+from typing import Any, Callable, Generic, Optional, TypeVar
+
+from ._tasks import happens, stop
+
+S = TypeVar("S", bound="Stream[Any]")
+T = TypeVar("T")
+
+#: Events that wait to be taken. Further ones wait at the server.
+AHEAD_MAX = 1_000
+
+
+class Feed(Generic[T]):
+    """The end of a stream that events are put into."""
+
+    def __init__(self) -> None:
+        self.events: deque[T] = deque()
+        #: Set once nothing that happens can be missed.
+        self.begun = asyncio.Event()
+        self.filled = asyncio.Event()
+        self.drained = asyncio.Event()
+
+    async def put(self, *events: T) -> None:
+        while len(self.events) >= AHEAD_MAX:
+            self.drained.clear()
+            await self.drained.wait()
+        self.events.extend(events)
+        self.begun.set()
+        self.filled.set()
+
+    def end(self, _: object) -> None:
+        self.begun.set()
+        self.filled.set()
+
+
+def _cancel(task: asyncio.Task[None]) -> None:
+    # The loop may have been closed, with all its tasks.
+    with contextlib.suppress(RuntimeError):
+        task.get_loop().call_soon_threadsafe(task.cancel)
+
+
+class Stream(Generic[T]):
+    """Events to iterate over. If its node is lost, the stream goes on at another one.
+
+    It begins when you enter it by `with`, or else when you ask for the first event.
+    """
+
+    def __init__(self, produce: Callable[[Feed[T]], Coroutine[Any, Any, None]]) -> None:
+        self._produce = produce
+        self._running: Optional[tuple[Feed[T], asyncio.Task[None]]] = None
+        self._closed = False
+
+    def _start(self) -> tuple[Feed[T], asyncio.Task[None]]:
+        if self._running is None:
+            feed: Feed[T] = Feed()
+            task = asyncio.create_task(self._produce(feed))
+            task.add_done_callback(feed.end)
+            # A loop that is left by `break` never closes its stream.
+            weakref.finalize(self, _cancel, task)
+            self._running = (feed, task)
+        return self._running
+
+    async def next(self, timeout: Optional[float] = None) -> Optional[T]:
+        """The next event; None if none comes within `timeout` seconds, or the stream is closed."""
+        while not self._closed:
+            feed, task = self._start()
+            if feed.events:
+                feed.drained.set()
+                return feed.events.popleft()
+            if task.done():
+                task.result()
+                break
+            feed.filled.clear()
+            if not await happens(feed.filled.wait(), timeout):
+                break
+        return None
+
+    async def close(self) -> None:
+        """Ends the stream, also for another thread or task that iterates over it."""
+        self._closed = True
+        if self._running is not None:
+            await stop(self._running[1])
+
+    async def __aenter__(self: S) -> S:
+        feed, task = self._start()
+        try:
+            await feed.begun.wait()
+            if task.done() and not feed.events:
+                task.result()
+        except BaseException:
+            await self.close()
+            raise
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await self.close()
+
+    def __aiter__(self: S) -> S:
+        return self
+
+    async def __anext__(self) -> T:
+        event = await self.next()
+        if event is None:
+            raise StopAsyncIteration
+        return event

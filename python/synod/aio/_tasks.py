@@ -1,0 +1,57 @@
+"""Time limits and races between coroutines.
+
+Before Python 3.12, `asyncio.wait_for` can swallow a cancellation. A loop that renews a session
+would then never stop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import Awaitable
+from typing import Any, Optional, TypeVar
+
+T = TypeVar("T")
+
+#: The pause after a failure, before the next try, in seconds.
+PAUSE = 0.1
+
+
+def now() -> float:
+    """Seconds that also pass while the machine is suspended: the servers count those, too."""
+    if sys.platform == "linux":
+        return time.clock_gettime(time.CLOCK_BOOTTIME)
+    else:
+        return time.monotonic()
+
+
+async def stop(*tasks: Optional[asyncio.Future[Any]]) -> None:
+    """Cancels the tasks and waits for their end. Their errors are dropped."""
+    given = [task for task in tasks if task is not None]
+    for task in given:
+        task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+    if running := [task for task in given if task.cancel()]:
+        await asyncio.wait(running)
+
+
+async def first(main: Awaitable[T], *others: Awaitable[T], timeout: Optional[float] = None) -> T:
+    """The result of the one that ends first; the others are cancelled. Raises TimeoutError."""
+    tasks = [asyncio.ensure_future(one) for one in (main, *others)]
+    try:
+        await asyncio.wait(tasks, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        await stop(*tasks)
+    for task in tasks:
+        if not task.cancelled():
+            return task.result()
+    raise TimeoutError(f"no answer within {timeout:.3g} s")
+
+
+async def happens(event: Awaitable[Any], timeout: Optional[float]) -> bool:
+    """Whether it ends in time."""
+    try:
+        await first(event, timeout=timeout)
+    except TimeoutError:
+        return False
+    return True

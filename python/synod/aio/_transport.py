@@ -1,0 +1,264 @@
+"""Calls to a cluster: which node is asked, as whom, and when a call may be sent again."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Awaitable
+from typing import Callable, NoReturn, Optional
+
+from .. import api
+from .._errors import Error, LoginExpired, NotDone, Refused, Unavailable, Uncertain
+from .._settings import Endpoint, Settings
+from .._wire import R, Request, Streaming
+from ._node import Exchange, Node
+from ._tasks import PAUSE, T, first, now
+
+#: A call that can be repeated gives one node this part of its time, so that others get a turn.
+SHARE = 1 / 3
+#: Seconds between two looks at the list of members, and for one look.
+MEMBERS_EVERY = 60.0
+MEMBERS_WITHIN = 1.0
+#: The longest pause between two rounds over all nodes, in seconds.
+PAUSE_MAX = 1.0
+
+#: A node without a leader then refuses calls and ends streams, instead of letting them wait.
+NEEDS_LEADER = {"Grpc-Metadata-Hasleader": "true"}
+
+
+def header(name: str, value: str) -> dict[str, str]:
+    """A header, or none if the value is empty."""
+    if any(character < " " or character == "\x7f" for character in value):
+        raise ValueError(f"{value!r} has a control character, which a header cannot carry")
+    return {name: value} if value else {}
+
+
+class Transport:
+    def __init__(self, settings: Settings, timeout: float, discover: bool) -> None:
+        if not timeout > 0:
+            raise ValueError("timeout must be more than 0 seconds")
+        self.settings, self.timeout = settings, timeout
+        self._given = [Node(one, settings.tls, trusted=True) for one in settings.endpoints]
+        #: The node that is asked first comes first.
+        self._nodes = list(self._given)
+        self._cluster = 0
+        self._members_due = 0.0 if discover else math.inf
+        #: None: not logged in. Empty: the cluster has no users.
+        self._token: Optional[str] = None
+        self._logging_in: Optional[tuple[asyncio.AbstractEventLoop, asyncio.Lock]] = None
+
+    @property
+    def endpoints(self) -> list[str]:
+        """Those that are known to be the cluster's."""
+        return [node.endpoint.url for node in self._nodes if node.trusted]
+
+    async def read(self, request: Request[R], timeout: Optional[float] = None) -> R:
+        """A call that does no harm if it happens twice."""
+        return await self.call(request, NEEDS_LEADER, repeat=True, timeout=timeout)
+
+    async def write(self, request: Request[R], sequencer: str = "", waits: float = 0.0) -> R:
+        """A call that must not happen twice. The server may take `waits` seconds on purpose."""
+        headers = {**NEEDS_LEADER, **header("synod-sequencer", sequencer)}
+        return await self.call(request, headers, repeat=False, timeout=self.timeout + waits)
+
+    async def call(
+        self,
+        request: Request[R],
+        headers: dict[str, str],
+        repeat: bool,
+        timeout: Optional[float] = None,
+    ) -> R:
+        async def whole(exchange: Exchange) -> R:
+            answer = await self._ask(exchange, request, headers)
+            if isinstance(request, Streaming):
+                await exchange.finish()
+            return answer
+
+        exchange, answer = await self._in_turn(whole, repeat, timeout or self.timeout)
+        exchange.close()
+        await self._find_members(exchange.node)
+        return answer
+
+    async def wait(self, request: Callable[[], Request[R]]) -> R:
+        """A call that is answered when its turn has come. It moves on if its node is lost."""
+
+        async def patiently(exchange: Exchange) -> R:
+            asked = self._ask(exchange, request(), NEEDS_LEADER)
+            return await first(asked, exchange.node.falls_silent())
+
+        exchange, answer = await self._in_turn(patiently, True, None)
+        exchange.close()
+        return answer
+
+    async def follow(
+        self, request: Callable[[], Streaming[R]], take: Callable[[R], Awaitable[None]]
+    ) -> NoReturn:
+        """Passes each answer of a stream on, until `take` raises or the server refuses.
+
+        Once the stream has begun, it is opened again whenever it is lost, however long that takes.
+        """
+
+        async def begin(exchange: Exchange) -> tuple[Streaming[R], R]:
+            sent = request()
+            return sent, await self._ask(exchange, sent, NEEDS_LEADER)
+
+        async def read_on(exchange: Exchange, sent: Streaming[R], answer: R) -> NoReturn:
+            while True:
+                await take(answer)
+                answer = await exchange.next(sent)
+
+        begun = False
+        while True:
+            try:
+                exchange, (sent, answer) = await self._in_turn(begin, True, self.timeout)
+            except Unavailable:
+                if not begun:
+                    raise
+                continue
+            begun = True
+            try:
+                await self._find_members(exchange.node)
+                await first(read_on(exchange, sent, answer), exchange.node.falls_silent())
+            except Unavailable:
+                self._pass_over(exchange.node)
+            except LoginExpired:
+                if not self.log_out():
+                    raise
+            finally:
+                exchange.close()
+            await asyncio.sleep(PAUSE)
+
+    async def _in_turn(
+        self, attempt: Callable[[Exchange], Awaitable[T]], repeat: bool, timeout: Optional[float]
+    ) -> tuple[Exchange, T]:
+        """Tries one node after the other, until one answers or the time is over."""
+        until = now() + (math.inf if timeout is None else timeout)
+        causes: dict[str, Exception] = {}
+        pause = PAUSE
+        while True:
+            for node in list(self._nodes):
+                left = until - now()
+                if left <= 0 and causes:
+                    raise _none_answers(causes)
+                if timeout is not None and repeat and len(self._nodes) > 1:
+                    left = min(left, timeout * SHARE)
+                exchange = Exchange(node)
+                try:
+                    limit = None if timeout is None else left
+                    return exchange, await first(attempt(exchange), timeout=limit)
+                except (Unavailable, TimeoutError) as cause:
+                    exchange.close()
+                    self._pass_over(node)
+                    if exchange.sent and not repeat and not isinstance(cause, NotDone):
+                        raise Uncertain(
+                            f"{node.endpoint.address}: {cause}. The write may have happened: "
+                            "read before you write again"
+                        ) from cause
+                    causes[node.endpoint.address] = cause
+                except BaseException:
+                    exchange.close()
+                    raise
+            # Where nobody ever answered, the addresses are more likely wrong than the nodes down.
+            if not any(node.heard for node in self._given):
+                raise _none_answers(causes)
+            await asyncio.sleep(min(pause, until - now()))
+            pause = min(2 * pause, PAUSE_MAX)
+
+    def _pass_over(self, node: Node) -> None:
+        if node in self._nodes:
+            self._nodes.remove(node)
+            self._nodes.append(node)
+
+    async def _ask(self, exchange: Exchange, request: Request[R], headers: dict[str, str]) -> R:
+        if not exchange.node.trusted:
+            await self._check_member(exchange.node)
+        return await self._as_user(exchange, request, headers)
+
+    async def _as_user(self, exchange: Exchange, request: Request[R], headers: dict[str, str]) -> R:
+        login = await self._login(exchange.node)
+        try:
+            return await exchange.ask(request, {**headers, **login})
+        except LoginExpired:
+            if self.settings.user is None:
+                raise
+        exchange.sent = False
+        # Another call may have logged in again already.
+        if self._token == login.get("Authorization", ""):
+            self.log_out()
+        return await exchange.ask(request, {**headers, **await self._login(exchange.node)})
+
+    def log_out(self) -> bool:
+        """Forgets the token; whether there is a password to get another one."""
+        self._token = None
+        return self.settings.user is not None
+
+    async def _login(self, node: Node) -> dict[str, str]:
+        if self.settings.user is None:
+            return {}
+        loop = asyncio.get_running_loop()
+        if self._logging_in is None or self._logging_in[0] is not loop:
+            self._logging_in = (loop, asyncio.Lock())
+        # Checking a password is slow on purpose, so calls share one login.
+        async with self._logging_in[1]:
+            if self._token is None:
+                request = api.AuthenticateRequest(self.settings.user, self.settings.password or "")
+                with contextlib.closing(Exchange(node)) as exchange:
+                    try:
+                        self._token = (await exchange.ask(request, NEEDS_LEADER)).token
+                    except Refused as refused:
+                        if "authentication is not enabled" not in str(refused):
+                            raise
+                        self._token = ""
+            return header("Authorization", self._token)
+
+    async def _members(self, node: Node) -> tuple[int, list[api.Member]]:
+        with contextlib.closing(Exchange(node)) as exchange:
+            answer = await self._as_user(exchange, api.MemberListRequest(), {})
+        return answer.header.cluster_id if answer.header else 0, answer.members
+
+    async def _check_member(self, node: Node) -> None:
+        """Seen from this machine, a member's address may lead to another cluster."""
+        try:
+            cluster, _ = await self._members(node)
+        except Refused as refused:
+            raise NotDone(str(refused)) from refused
+        if cluster != self._cluster:
+            raise NotDone("it belongs to another cluster")
+        node.trusted = True
+
+    async def _find_members(self, asked: Node) -> None:
+        if now() < self._members_due:
+            return
+        self._members_due = now() + MEMBERS_EVERY
+        try:
+            self._cluster, members = await first(self._members(asked), timeout=MEMBERS_WITHIN)
+        except (Error, TimeoutError):
+            return
+        urls = (url for member in members if not member.is_learner for url in member.client_urls)
+        listed = [one for url in urls if (one := _usable(url, asked.endpoint))]
+        kept = [node for node in self._nodes if node in self._given or node.endpoint in listed]
+        new = (one for one in dict.fromkeys(listed) if all(one != node.endpoint for node in kept))
+        self._nodes = kept + [Node(one, self.settings.tls, trusted=False) for one in new]
+
+    def close(self) -> None:
+        for node in self._nodes:
+            node.close()
+
+
+def _usable(url: str, beside: Endpoint) -> Optional[Endpoint]:
+    """A member's address, unless it would drop TLS or means the member's own machine."""
+    try:
+        found = Endpoint.parse(url, secure=False)
+    except ValueError:
+        return None
+    fits = found.secure == beside.secure and (beside.is_local or not found.is_local)
+    return found if fits else None
+
+
+def _none_answers(causes: dict[str, Exception]) -> Unavailable:
+    each = "; ".join(f"{address}: {cause}" for address, cause in causes.items())
+    return Unavailable(
+        f"no endpoint answers ({each}). Start the nodes, or name others in Client(...) or "
+        "SYNOD_ENDPOINTS; `synod up` starts a cluster on this machine"
+    )

@@ -1,0 +1,1 @@
+"""Tests of the package. `quick` is a part of the gate; `cluster` runs with the installed wheel."""

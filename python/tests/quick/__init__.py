@@ -1,0 +1,1 @@
+"""What takes seconds and needs one node."""

@@ -1,0 +1,115 @@
+"""Wrong arguments, and servers that are something else or break off."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pickle
+import socket
+import threading
+from unittest import mock
+
+import synod
+from synod import api
+
+from ..support import Case, free_address
+
+
+def http(status: str, body: bytes) -> bytes:
+    head = f"HTTP/1.1 {status}\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n"
+    return head.encode() + body
+
+
+class Mistakes(Case):
+    def answers(self, answer: bytes) -> tuple[str, list[bytes]]:
+        """A server that answers every request so, and the requests that it got."""
+        address, asked = free_address(), []
+        listener = socket.create_server(("127.0.0.1", int(address.split(":")[1])))
+
+        def serve() -> None:
+            with listener:
+                while True:
+                    try:
+                        connection, _ = listener.accept()
+                    except OSError:
+                        return
+                    with connection:
+                        asked.append(connection.recv(65536))
+                        connection.sendall(answer)
+
+        threading.Thread(target=serve, daemon=True).start()
+        stack = self.keep(contextlib.ExitStack())
+        stack.callback(listener.shutdown, socket.SHUT_RDWR)
+        self.stop_last = stack.close
+        return address, asked
+
+    def test_wrong_settings_are_named(self) -> None:
+        at = free_address()
+        for make, advice in (
+            (lambda: synod.Client("localhost"), "HOST:PORT"),
+            (lambda: synod.Client([]), "no endpoint"),
+            (lambda: synod.Client(at, user="ann"), "needs a password"),
+            (lambda: synod.Client(at, key="ann.key"), "cert="),
+            (lambda: synod.Client(at, ca="missing.pem"), "missing.pem"),
+            (lambda: synod.Client(f"http://{at}", ca="ca.pem"), "https://"),
+            (lambda: synod.Client(at).lock("a", ttl=0), "1 or more"),
+            (lambda: synod.Client(at).service("a").register(mode="all"), "active/active"),
+        ):
+            with self.subTest(advice), self.assertRaisesRegex(ValueError, advice):
+                make()
+
+    def test_an_endpoint_where_nobody_listens_is_named(self) -> None:
+        at = free_address()
+        with mock.patch.dict(os.environ, SYNOD_ENDPOINTS=at):
+            client = synod.Client()
+        with self.assertRaisesRegex(synod.Unavailable, f"{at}: Connection refused.*synod up"):
+            client.put("a", "b")
+        with self.assertRaises(synod.Unavailable), client.watch("a"):
+            self.fail("it watches nothing")
+
+    def test_other_servers_are_told_from_nodes(self) -> None:
+        for answer, error, advice in (
+            (b"SSH-2.0-x\r\n", synod.Unavailable, "no answer in HTTP"),
+            (http("404 Not Found", b"<html>"), synod.Refused, "not a port for clients"),
+            (http("200 OK", b"hello"), synod.Refused, "hello"),
+        ):
+            with self.subTest(advice), self.assertRaisesRegex(error, advice):
+                synod.Client(self.answers(answer)[0]).get("a")
+
+    def test_only_what_is_safe_goes_to_a_second_node(self) -> None:
+        no_leader = http("503 x", b'{"code": 14, "message": "etcdserver: no leader"}')
+        timed_out = http("503 x", b'{"code": 14, "message": "etcdserver: request timed out"}')
+        broken_off = http("200 OK", b"{}")[:-1]
+        for answer, is_safe in ((no_leader, True), (timed_out, False), (broken_off, False)):
+            good, asked = self.answers(http("200 OK", b'{"header": {"revision": "7"}}'))
+            nodes = [self.answers(answer)[0], good]
+            self.assertIsNone(synod.Client(nodes, discover=False).get("a"))
+            if is_safe:
+                self.assertEqual(synod.Client(nodes, discover=False).put("a", "b"), 7)
+            else:
+                with self.assertRaisesRegex(synod.Uncertain, "read before you write again"):
+                    synod.Client(nodes, discover=False).put("a", "b")
+            self.assertEqual(len(asked), 1 + is_safe)
+
+    def test_a_member_of_another_cluster_gets_no_call(self) -> None:
+        other, asked = self.answers(http("200 OK", b'{"header": {"cluster_id": "2"}}'))
+        members = f'"members": [{{"clientURLs": ["http://{other}"]}}]'
+        answer = f'{{"header": {{"cluster_id": "1"}}, {members}}}'.encode()
+        client = synod.Client(self.answers(http("200 OK", answer))[0], timeout=2)
+        client.get("a")
+        self.stop_last()
+        with self.assertRaisesRegex(synod.Unavailable, "another cluster"):
+            client.put("a", "b")
+        self.assertEqual({request.split()[1] for request in asked}, {b"/v3/cluster/member/list"})
+
+    def test_what_a_newer_server_adds_does_no_harm(self) -> None:
+        answer = b'{"alarms": [{"memberID": "18446744073709551615", "alarm": "NEW"}], "more": 1}'
+        client = synod.Client(self.answers(http("200 OK", answer))[0], discover=False)
+        (alarm,) = client.call(api.AlarmRequest()).alarms
+        self.assertEqual((alarm.member_id, alarm.alarm.name), (2**64 - 1, "NEW"))
+
+    def test_passwords_are_not_printed_and_errors_cross_processes(self) -> None:
+        shown = repr(api.AuthenticateRequest("ann", "hush"))
+        self.assertEqual(shown, "AuthenticateRequest(name='ann', password=...)")
+        error = pickle.loads(pickle.dumps(synod.Denied("no", 7)))
+        self.assertEqual((type(error), str(error), error.code), (synod.Denied, "no", 7))
