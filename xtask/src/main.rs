@@ -31,6 +31,9 @@ cargo xtask <command>
   proto            write crates/etcd-proto/src/generated after a change of a .proto file
   package [image|deb|wheel] [--arch amd64|arm64] [--binary FILE]
                    build a static program; a container image, a Debian package and a Python wheel of it
+  release [--tag vVERSION] [--arch amd64|arm64]... [--binary FILE]...
+                   make all files of a release page in target/package/release; without options for both machines
+  python           write the generated part of python/synod after a change of a .proto file or of python/synod/aio
   manual           write the manual's page of settings
   dashboards       write dashboards/*.json for Grafana
   peers            fetch the real clients and servers that the tests use into target/peers
@@ -68,6 +71,8 @@ fn main() -> ExitCode {
         ["manual"] => manual::write(&root(), false),
         ["dashboards"] => dashboards::write(&root(), false),
         ["package", rest @ ..] => package::run(&root(), rest),
+        ["release", rest @ ..] => package::release::run(&root(), rest),
+        ["python"] => scripts::generate(&root()),
         ["peers"] => peers::fetch(&root()).and_then(|_| peers::docker(&root())),
         ["compare", "dashboards"] => compare::dashboards(&root()),
         ["compare", "deploys"] => compare::deploys(&root()),

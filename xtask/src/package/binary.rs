@@ -81,7 +81,7 @@ fn target_folder(root: &Path) -> Result<PathBuf, String> {
 }
 
 /// What another machine's binary needs here.
-fn has_target(root: &Path, arch: Arch) -> Result<(), String> {
+pub fn has_target(root: &Path, arch: Arch) -> Result<(), String> {
     if arch.is_here() {
         return Ok(());
     }

@@ -4,6 +4,7 @@ mod binary;
 mod deb;
 mod image;
 mod notices;
+pub mod release;
 mod tar;
 mod wheel;
 mod zip;
@@ -32,6 +33,11 @@ const ARCHS: [Arch; 2] = [
 ];
 
 impl Arch {
+    fn named(name: &str) -> Result<Arch, String> {
+        let known = ARCHS.into_iter().find(|arch| arch.name == name);
+        known.ok_or_else(|| format!("--arch {name}: say amd64 or arm64"))
+    }
+
     /// Whether this machine is of that kind.
     pub fn is_here(self) -> bool {
         self.gnu == std::env::consts::ARCH
@@ -106,11 +112,22 @@ pub fn folder(root: &Path) -> Result<PathBuf, String> {
     Ok(folder)
 }
 
-/// What the words behind `package` ask for.
-struct Wanted<'a> {
+/// Which packages are made.
+#[derive(Clone, Copy)]
+struct Kinds {
     image: bool,
     deb: bool,
     wheel: bool,
+}
+
+impl Kinds {
+    const ALL: Kinds = Kinds { image: true, deb: true, wheel: true };
+    const NONE: Kinds = Kinds { image: false, deb: false, wheel: false };
+}
+
+/// What the words behind `package` ask for.
+struct Wanted<'a> {
+    kinds: Kinds,
     arch: Arch,
     /// A program that is there already.
     program: Option<&'a str>,
@@ -118,42 +135,22 @@ struct Wanted<'a> {
 
 impl<'a> Wanted<'a> {
     fn read(words: &[&'a str]) -> Result<Wanted<'a>, String> {
-        let (image, deb, wheel, options) = match words {
-            ["image", rest @ ..] => (true, false, false, rest),
-            ["deb", rest @ ..] => (false, true, false, rest),
-            ["wheel", rest @ ..] => (false, false, true, rest),
-            rest => (true, true, true, rest),
+        let (kinds, options) = match words {
+            ["image", rest @ ..] => (Kinds { image: true, ..Kinds::NONE }, rest),
+            ["deb", rest @ ..] => (Kinds { deb: true, ..Kinds::NONE }, rest),
+            ["wheel", rest @ ..] => (Kinds { wheel: true, ..Kinds::NONE }, rest),
+            rest => (Kinds::ALL, rest),
         };
         let arch = ARCHS.into_iter().find(|arch| arch.is_here()).unwrap_or(ARCHS[0]);
-        let mut wanted = Wanted { image, deb, wheel, arch, program: None };
+        let mut wanted = Wanted { kinds, arch, program: None };
         for pair in options.chunks(2) {
             match pair {
-                ["--arch", name] => {
-                    let known = ARCHS.into_iter().find(|arch| arch.name == *name);
-                    wanted.arch =
-                        known.ok_or_else(|| format!("--arch {name}: say amd64 or arm64"))?;
-                }
+                ["--arch", name] => wanted.arch = Arch::named(name)?,
                 ["--binary", file] => wanted.program = Some(file),
                 _ => return Err(format!("{}: `cargo xtask` shows what package takes", pair[0])),
             }
         }
         Ok(wanted)
-    }
-
-    /// The one that was named, or else one that is built now.
-    fn program(&self, root: &Path) -> Result<Program, String> {
-        let path = match self.program {
-            Some(path) => PathBuf::from(path),
-            None => binary::build(root, self.arch)?,
-        };
-        let bytes = read(&path)?;
-        let words = |e: String| format!("{}: {e}", path.display());
-        let is_static = binary::is_static(&bytes, self.arch).map_err(words)?;
-        if !is_static && (self.image || self.deb) {
-            let why = "this program needs shared libraries, which the image does not have";
-            return Err(words(why.into()));
-        }
-        Ok(Program { path, bytes, arch: self.arch, is_static })
     }
 }
 
@@ -167,6 +164,21 @@ pub struct Program {
 }
 
 impl Program {
+    /// The one in this file, for this kind of machine or for any that there are packages for.
+    fn at(path: PathBuf, arch: Option<Arch>) -> Result<Program, String> {
+        let bytes = read(&path)?;
+        let fits = |arch: &Arch| binary::is_static(&bytes, *arch).is_ok();
+        let arch = arch.or_else(|| ARCHS.into_iter().find(fits)).unwrap_or(ARCHS[0]);
+        let is_static =
+            binary::is_static(&bytes, arch).map_err(|e| format!("{}: {e}", path.display()))?;
+        Ok(Program { path, bytes, arch, is_static })
+    }
+
+    fn must_be_static(&self) -> Result<(), String> {
+        let why = "this program needs shared libraries, which the image does not have";
+        if self.is_static { Ok(()) } else { Err(format!("{}: {why}", self.path.display())) }
+    }
+
     /// What it prints. Another machine's runs under an emulator.
     fn run(&self, args: &[&str]) -> Result<Vec<u8>, String> {
         let emulator = format!("qemu-{}-static", self.arch.gnu);
@@ -189,21 +201,39 @@ impl Program {
 /// `cargo xtask package`: builds the program, and packs it in each way that was asked for.
 pub fn run(root: &Path, words: &[&str]) -> Result<(), String> {
     let wanted = Wanted::read(words)?;
-    let (source, arch) = (Source::of(root)?, wanted.arch);
-    let authorities = if wanted.image { authorities()? } else { Vec::new() };
-    let copyright = notices::collect(root, arch)?;
-    let program = wanted.program(root)?;
-    if wanted.image {
-        let image = image::pack(&program, &authorities, &copyright, &source);
-        write(&folder(root)?.join(format!("synod-image-{}.tar", arch.name)), &image)?;
+    let source = Source::of(root)?;
+    let copyright = notices::collect(root, wanted.arch)?;
+    let path = match wanted.program {
+        Some(path) => PathBuf::from(path),
+        None => binary::build(root, wanted.arch)?,
+    };
+    let program = Program::at(path, Some(wanted.arch))?;
+    pack(root, &folder(root)?, wanted.kinds, (&program, &copyright), &source)
+}
+
+/// Writes packages of a program, with the licences of what it is made of, into a folder.
+fn pack(
+    root: &Path,
+    into: &Path,
+    kinds: Kinds,
+    (program, copyright): (&Program, &str),
+    source: &Source,
+) -> Result<(), String> {
+    let arch = program.arch.name;
+    if kinds.image || kinds.deb {
+        program.must_be_static()?;
     }
-    if wanted.deb {
-        let deb = deb::pack(root, &program, &copyright, &source)?;
-        write(&folder(root)?.join(format!("synod-{}.deb", arch.name)), &deb)?;
+    if kinds.image {
+        let image = image::pack(program, &authorities()?, copyright, source);
+        write(&into.join(format!("synod-image-{arch}.tar")), &image)?;
     }
-    if wanted.wheel {
-        let wheel = wheel::pack(&root.join("python/synod"), &program, &copyright, &source)?;
-        write(&folder(root)?.join(wheel::name(&program, &source)), &wheel)?;
+    if kinds.deb {
+        let deb = deb::pack(root, program, copyright, source)?;
+        write(&into.join(format!("synod-{arch}.deb")), &deb)?;
+    }
+    if kinds.wheel {
+        let wheel = wheel::pack(&root.join("python"), program, copyright, source)?;
+        write(&into.join(wheel::name(program, source)), &wheel)?;
     }
     Ok(())
 }

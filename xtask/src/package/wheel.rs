@@ -34,27 +34,36 @@ impl Wheel {
         self.record += &format!("{path},sha256={hash},{}\n", text.len());
         self.zip.file(path, mode, text)
     }
+
+    /// The sources of a package in this folder, and those of the packages in it.
+    fn package(&mut self, python: &Path, package: &str) -> Result<(), String> {
+        let folder = python.join(package);
+        let files = std::fs::read_dir(&folder).map_err(|e| format!("{}: {e}", folder.display()))?;
+        let mut files: Vec<_> = files.flatten().map(|file| file.path()).collect();
+        files.sort();
+        for file in files {
+            let name = format!("{package}/{}", file.file_name().unwrap_or_default().display());
+            // Whoever has run the client has compiled files there, too.
+            if file.join("__init__.py").exists() {
+                self.package(python, &name)?;
+            } else if file.extension().is_some_and(|e| e == "py" || e == "typed") {
+                self.file(&name, 0o644, &read(&file)?)?;
+            }
+        }
+        Ok(())
+    }
 }
 
-/// The wheel's bytes. `client` is the folder of the Python client, `copyright` has the licences of
+/// The wheel's bytes. `python` is the folder above the Python package, `copyright` has the licences of
 /// all that the program is made of.
 pub fn pack(
-    client: &Path,
+    python: &Path,
     program: &Program,
     copyright: &str,
     source: &Source,
 ) -> Result<Vec<u8>, String> {
     let mut wheel = Wheel { zip: Zip::new(source.time), record: String::new() };
-    let words = |e: std::io::Error| format!("{}: {e}", client.display());
-    let files = std::fs::read_dir(client).map_err(words)?;
-    let mut files: Vec<_> = files.flatten().map(|file| file.path()).collect();
-    // Whoever has run the client has compiled files there, too.
-    files.retain(|file| file.extension().is_some_and(|e| e == "py" || e == "typed"));
-    files.sort();
-    for file in files {
-        let name = file.file_name().unwrap_or_default().to_string_lossy();
-        wheel.file(&format!("synod/{name}"), 0o644, &read(&file)?)?;
-    }
+    wheel.package(python, "synod")?;
     let named = format!("synod-{}", source.version);
     wheel.file(&format!("{named}.data/scripts/synod"), 0o755, &program.bytes)?;
     let about = |name: &str| format!("{named}.dist-info/{name}");
@@ -75,6 +84,7 @@ fn metadata(source: &Source) -> String {
          Version: {}\n\
          Summary: Coordination of distributed systems: the program, and a client for Python\n\
          License: MIT OR Apache-2.0\n\
+         Classifier: Typing :: Typed\n\
          Requires-Python: >=3.9\n",
         source.version
     )

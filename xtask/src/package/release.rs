@@ -1,0 +1,210 @@
+//! `cargo xtask release`: every file that a release page carries, in one folder.
+
+use super::{
+    ARCHS, Arch, Kinds, Program, Source, binary, folder, notices, pack, read, sha256, write,
+};
+use std::fmt::Write;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+/// Whoever has no checkout needs these beside the image.
+const AS_THEY_ARE: [&str; 2] = ["deploy/compose.yaml", "deploy/kubernetes.yaml"];
+const NOTES: &str = "NOTES.md";
+const CHECKSUMS: &str = "SHA256SUMS";
+/// The heading in `CHANGELOG.md` of what has no tag yet.
+const UNRELEASED: &str = "Unreleased";
+
+/// What the words behind `release` ask for.
+#[derive(Default)]
+struct Wanted<'a> {
+    tag: Option<&'a str>,
+    /// To be built.
+    archs: Vec<Arch>,
+    /// Programs that are there already.
+    programs: Vec<&'a str>,
+}
+
+impl<'a> Wanted<'a> {
+    fn read(words: &[&'a str]) -> Result<Wanted<'a>, String> {
+        let mut wanted = Wanted::default();
+        for pair in words.chunks(2) {
+            match pair {
+                ["--tag", tag] => wanted.tag = Some(tag),
+                ["--arch", name] => wanted.archs.push(Arch::named(name)?),
+                ["--binary", file] => wanted.programs.push(file),
+                _ => return Err(format!("{}: `cargo xtask` shows what release takes", pair[0])),
+            }
+        }
+        if wanted.archs.is_empty() && wanted.programs.is_empty() {
+            wanted.archs = ARCHS.to_vec();
+        }
+        Ok(wanted)
+    }
+}
+
+/// Makes them in `target/package/release`, and removes what was there.
+pub fn run(root: &Path, words: &[&str]) -> Result<(), String> {
+    let (wanted, source) = (Wanted::read(words)?, Source::of(root)?);
+    // What can be refused is refused before the builds, which take an hour.
+    wanted.tag.map(|tag| check_tag(tag, &source)).transpose()?;
+    let changes = String::from_utf8_lossy(&read(&root.join("CHANGELOG.md"))?).into_owned();
+    let changes = section(&changes, wanted.tag.map_or(UNRELEASED, |_| source.version))?;
+    wanted.archs.iter().try_for_each(|arch| binary::has_target(root, *arch))?;
+
+    let mut programs = Vec::new();
+    for path in &wanted.programs {
+        programs.push(Program::at(PathBuf::from(path), None)?);
+    }
+    for arch in &wanted.archs {
+        programs.push(Program::at(binary::build(root, *arch)?, Some(*arch))?);
+    }
+    for (number, program) in programs.iter().enumerate() {
+        check_program(program, &programs[..number], &source)?;
+    }
+
+    let into = folder(root)?.join("release");
+    let words = |e: std::io::Error| format!("{}: {e}", into.display());
+    if into.exists() {
+        std::fs::remove_dir_all(&into).map_err(words)?;
+    }
+    std::fs::create_dir(&into).map_err(words)?;
+    for program in &programs {
+        let copyright = notices::collect(root, program.arch)?;
+        pack(root, &into, Kinds::ALL, (program, &copyright), &source)?;
+        bare(&into, program, &copyright)?;
+    }
+    for file in AS_THEY_ARE.map(Path::new) {
+        write(&into.join(file.file_name().unwrap_or_default()), &read(&root.join(file))?)?;
+    }
+    write(&into.join(NOTES), notes(&changes, &source).as_bytes())?;
+    write(&into.join(CHECKSUMS), checksums(&into)?.as_bytes())
+}
+
+/// A tag names the sources of one version, and nothing else.
+fn check_tag(tag: &str, Source { version, revision, .. }: &Source) -> Result<(), String> {
+    if tag.strip_prefix('v') != Some(version) {
+        return Err(format!("the tag is {tag}, and Cargo.toml has {version}: make them the same"));
+    }
+    if revision.ends_with("-dirty") {
+        return Err("the checkout has changes that the tag lacks: commit or undo them".into());
+    }
+    Ok(())
+}
+
+fn check_program(program: &Program, before: &[Program], source: &Source) -> Result<(), String> {
+    let path = program.path.display();
+    program.must_be_static()?;
+    if before.iter().any(|other| other.arch.name == program.arch.name) {
+        return Err(format!("{path} is the second program for {}", program.arch.name));
+    }
+    let said = String::from_utf8_lossy(&program.run(&["--version"])?).trim().to_owned();
+    match said == format!("synod {}", source.version) {
+        true => Ok(()),
+        false => Err(format!("{path} is {said:?}, and this release is {}", source.version)),
+    }
+}
+
+/// The program without a package, with what a package has beside it.
+fn bare(into: &Path, program: &Program, copyright: &str) -> Result<(), String> {
+    let path = into.join(format!("synod-linux-{}", program.arch.name));
+    write(&path, &program.bytes)?;
+    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755))
+        .map_err(|e| format!("{}: {e}", path.display()))?;
+    write(&path.with_extension("copyright"), copyright.as_bytes())?;
+    let debug = program.path.with_extension("debug");
+    if debug.exists() { write(&path.with_extension("debug"), &read(&debug)?) } else { Ok(()) }
+}
+
+/// What stands below a heading of the changelog, which may have a date behind its first word.
+fn section(changes: &str, title: &str) -> Result<String, String> {
+    let mut parts = changes.split("\n## ").skip(1).filter_map(|part| part.split_once('\n'));
+    let found = parts.find(|(heading, _)| heading.split_whitespace().next() == Some(title));
+    let text = found.map(|(_, text)| text.trim()).filter(|text| !text.is_empty());
+    let text = text.ok_or_else(|| format!("CHANGELOG.md has nothing below `## {title}`"))?;
+    Ok(text.to_owned())
+}
+
+/// Links into the repository lead nowhere from a release page, so they become the paths themselves.
+fn without_local_links(text: &str) -> String {
+    let (mut plain, mut rest) = (String::new(), text);
+    while let Some((before, after)) = rest.split_once("](")
+        && let Some((to, after)) = after.split_once(')')
+    {
+        let _ = match before.rsplit_once('[').filter(|_| !to.contains("://")) {
+            Some((before, words)) => write!(plain, "{before}{words} (`{to}`)"),
+            None => write!(plain, "{before}]({to})"),
+        };
+        rest = after;
+    }
+    plain + rest
+}
+
+fn notes(changes: &str, source: &Source) -> String {
+    format!(
+        "{}\n\n\
+         ## Files\n\n\
+         | file | how to use it |\n\
+         |---|---|\n\
+         | `synod-{}-….whl` | `pip install FILE` installs the program and the Python package |\n\
+         | `synod-linux-ARCH` | the program: make it executable, and copy it to any Linux |\n\
+         | `synod-ARCH.deb` | `dpkg -i FILE`, on Debian and Ubuntu |\n\
+         | `synod-image-ARCH.tar` | `docker load -i FILE`; `compose.yaml` and `kubernetes.yaml` start it |\n\
+         | `{CHECKSUMS}` | `sha256sum --check --ignore-missing {CHECKSUMS}` checks your downloads |\n\n\
+         Built from commit {}.\n",
+        without_local_links(changes),
+        source.version,
+        source.revision
+    )
+}
+
+/// Of all files in a folder, as `sha256sum` writes them.
+fn checksums(folder: &Path) -> Result<String, String> {
+    let files = std::fs::read_dir(folder).map_err(|e| format!("{}: {e}", folder.display()))?;
+    let mut names: Vec<_> = files.flatten().map(|file| file.file_name()).collect();
+    names.sort();
+    let line = |name: &std::ffi::OsString| {
+        Ok(format!("{}  {}\n", sha256(&read(&folder.join(name))?), name.display()))
+    };
+    names.iter().map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tag_needs_its_version_its_changes_and_a_clean_checkout() {
+        let source =
+            |revision: &str| Source { version: "1.2.3", revision: revision.into(), time: 0 };
+        assert_eq!(check_tag("v1.2.3", &source("abc")), Ok(()));
+        assert!(check_tag("v1.2.4", &source("abc")).expect_err("another").contains("Cargo.toml"));
+        assert!(check_tag("v1.2.3", &source("abc-dirty")).expect_err("dirty").contains("commit"));
+        let changes = "# Changes\n\n## Unreleased\n\n## 1.2.3 (May)\n\n- new\n\n### More\n\n## 1.2\n\n- old\n";
+        assert_eq!(section(changes, "1.2.3").as_deref(), Ok("- new\n\n### More"));
+        assert_eq!(section(changes, "1.2").as_deref(), Ok("- old"));
+        assert!(section(changes, UNRELEASED).is_err() && section(changes, "1").is_err());
+    }
+
+    #[test]
+    fn notes_keep_only_links_that_work_anywhere() {
+        let text = "[a] see [jobs](docs/jobs.md#x) and [the RFC](https://example.org/1).";
+        let wanted = "[a] see jobs (`docs/jobs.md#x`) and [the RFC](https://example.org/1).";
+        assert_eq!(without_local_links(text), wanted);
+    }
+
+    #[test]
+    fn sha256sum_accepts_the_checksums_until_a_file_changes() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let put = |name: &str, text: &str| std::fs::write(folder.path().join(name), text);
+        put("a", "1").and_then(|()| put("b", "2")).expect("files");
+        put(CHECKSUMS, &checksums(folder.path()).expect("sums")).expect("a file");
+        let fits = || {
+            let mut check = std::process::Command::new("sha256sum");
+            check.args(["--check", "--strict", "--status", CHECKSUMS]).current_dir(folder.path());
+            check.status().expect("sha256sum").success()
+        };
+        assert!(fits());
+        put("b", "3").expect("a file");
+        assert!(!fits());
+    }
+}
