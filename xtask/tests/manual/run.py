@@ -1,0 +1,249 @@
+"""Runs the examples of the manual as they stand there, and compares what they print.
+
+run.py WHEEL [WORD...] runs the pages that have one of the words in their path, or all. It needs the
+Python of an environment that has the wheel. Each page gets a folder, processes and a loopback
+network of its own, so the usual ports are free and nothing else can be reached.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import re
+import select
+import shlex
+import socket
+import struct
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from examples import Example, Stage, blocks, is_in
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[2]
+PEERS = ROOT / "target/peers"
+
+#: Seconds for one command, for output that one in the background still owes, and for their end.
+COMMAND_WITHIN = 120.0
+OUTPUT_WITHIN = 40.0
+STOP_WITHIN = 30.0
+PAGES_AT_ONCE = 2
+#: A stage ends with this code if the machine lacks a program, as in automake's tests.
+SKIPPED = 77
+#: Folders of the machine that examples name. Here they lie in the page's own folder.
+FOLDERS = r"(?<![\w./])(/etc/synod|/var/lib/synod|/usr/local/bin|/run/postgresql|/srv|/home/you)"
+#: What is done with a block of a language, unless the stage says something else.
+CHECKS = {
+    "python": "python example.python",
+    "toml": "synod server --config example.toml --print-config",
+    "yaml": "synod config check example.yaml",
+    "hcl": "cp example.hcl job.hcl && synod job plan job.hcl",
+}
+
+
+class Failed(Exception):
+    pass
+
+
+class Terminal:
+    """One shell for a whole page, so that variables and background jobs stay."""
+
+    def __init__(self, folder: Path, wheel: str, page: Path) -> None:
+        self.folder = folder
+        self.screen = folder / ".screen"
+        (folder / ".typed").write_text("a-password\n")
+        self.screen.touch()
+        libraries = (PEERS / name for name in ("aws", "kazoo", "patroni"))
+        variables = {
+            # No Rust: whoever reads the manual may have none.
+            "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin:/usr/sbin",
+            "PYTHONPATH": ":".join(str(p) for one in libraries for p in one.glob("lib/*/site-*")),
+            "HOME": str(folder),
+            "LANG": "C.UTF-8",
+            "PEERS": str(PEERS),
+            "WHEEL": wheel,
+            "PAGE": str(page),
+            "SYNOD_ENDPOINTS": "127.0.0.1:2379",
+            "AWS_ENDPOINT_URL": "http://127.0.0.1:9000",
+            "AWS_EC2_METADATA_DISABLED": "true",
+        }
+        self.shell = subprocess.Popen(
+            ["bash"], cwd=folder, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        )
+
+    def printed(self, since: int = 0) -> str:
+        return self.screen.read_bytes()[since:].decode(errors="replace")
+
+    def run(self, script: str, within: float = COMMAND_WITHIN) -> bool:
+        """Whether all its commands succeed."""
+        assert self.shell.stdin and self.shell.stdout
+        (self.folder / ".script").write_text(script + "\n")
+        line = "_failed=0; . ~/.script <~/.typed >>~/.screen 2>&1; echo $_failed\n"
+        self.shell.stdin.write(line.encode())
+        self.shell.stdin.flush()
+        if not select.select([self.shell.stdout], [], [], within)[0]:
+            raise Failed(f"it does not end: {script}")
+        answer = self.shell.stdout.readline()
+        if not answer and self.shell.wait() == SKIPPED:
+            print(f"skipped: {self.printed().strip()}")
+            sys.exit(0)
+        return answer == b"0\n"
+
+
+class Page:
+    def __init__(self, page: Path, terminal: Terminal) -> None:
+        self.terminal = terminal
+        self.stage = stage_of(page)
+        self.blocks = blocks(page.read_text(), self.stage)
+        self.counts: Counter[str] = Counter()
+
+    def local(self, text: str) -> str:
+        """With the other machines' addresses on loopback, and the system's folders in ours."""
+        text = text.replace("10.0.0.", "127.0.10.")
+        return re.sub(FOLDERS, lambda found: f"{self.terminal.folder}{found[1]}", text)
+
+    def must(self, script: str) -> None:
+        if not self.terminal.run(self.local(script)):
+            raise Failed(f"this fails: {script.strip()}")
+
+    def hook(self, kind: str, example: Example) -> None:
+        if directive := self.stage.says(kind, example.text):
+            self.must(directive.script)
+
+    def play(self) -> None:
+        self.must((HERE / "prelude.sh").read_text())
+        self.must(self.stage.start)
+        for block in self.blocks:
+            since, owed = self.terminal.screen.stat().st_size, []
+            for example in block:
+                try:
+                    self.hook("before", example)
+                    owed += self.example(example, since)
+                    self.hook("after", example)
+                    if example is block[-1]:
+                        self.wait_for(owed, since)
+                except Failed as why:
+                    raise Failed(f"line {example.line}: {why}") from None
+        if unused := [f"{one.kind}: {one.text}" for one in self.stage.directives if not one.used]:
+            raise Failed(f"the stage names examples that the page does not have: {unused}")
+
+    def example(self, example: Example, since: int) -> list[str]:
+        """Runs it; the lines that have to be on the screen by the end of its block."""
+        text = example.text
+        if left_out := self.stage.says("not run", text):
+            self.counts[f"not run ({left_out.argument})"] += 1
+            self.check_words(example)
+            return []
+        if example.language:
+            self.block(example, since)
+            return []
+        self.counts["run"] += 1
+        shown = [] if self.stage.says("varies", text) else example.shown
+        if self.stage.says("background", text):
+            text = re.sub(r" +# .*$", "", text) + " &"
+        # The command's own messages begin so: the page shows a refusal.
+        may_fail = any(line.startswith("synod: ") for line in example.shown)
+        succeeded = self.terminal.run(self.local(text))
+        if succeeded == bool(self.stage.says("fails", text)) and not may_fail:
+            raise Failed(f"this {'succeeds' if succeeded else 'fails'}: {text}")
+        if re.search(r" &( \w+=\$!)?$", text):
+            self.wait_for(shown, since)
+        return shown
+
+    def block(self, example: Example, since: int) -> None:
+        if self.stage.says("sample", example.text):
+            return
+        self.counts["run"] += 1
+        named = self.stage.says("file", example.text)
+        if named is None and example.language not in CHECKS:
+            raise Failed("nothing says what to do with this block: name it in the page's stage")
+        file = self.terminal.folder / (named.argument if named else f"example.{example.language}")
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(self.local(example.text))
+        file.chmod(0o755)
+        if named is None:
+            self.must(CHECKS[example.language])
+            lines = self.terminal.printed(since).splitlines()
+            for line in re.findall(r"print\(.*\)  # (.*)", example.text):
+                if line not in lines:
+                    raise Failed(f"it does not print {line}")
+
+    def check_words(self, example: Example) -> None:
+        """Of what is not run, at least the syntax and the flags of `synod` have to be right."""
+        if example.language == "python":
+            compile(example.text, "the example", "exec")
+        elif not example.language and example.text.startswith("synod "):
+            words = shlex.split(example.text.replace("\\\n", ""), comments=True)
+            end = next((n for n, word in enumerate(words) if word in ("--", "--command")), None)
+            self.must(f"{shlex.join(words[:end])} --help >/dev/null")
+
+    def wait_for(self, lines: list[str], since: int) -> None:
+        until = time.monotonic() + OUTPUT_WITHIN
+        for line in lines:
+            while not is_in(self.local(line), self.terminal.printed(since)):
+                if time.monotonic() > until:
+                    raise Failed(f"the page shows what is not printed: {line}")
+                time.sleep(0.05)
+
+
+def stage_of(page: Path) -> Stage:
+    name = page.relative_to(ROOT).with_suffix(".sh").as_posix().removeprefix("docs/")
+    file = HERE / "stages" / name
+    return Stage(file.read_text() if file.exists() else "")
+
+
+def inside(wheel: str, page: Path) -> None:
+    """Plays one page. This process is in namespaces of its own."""
+    set_flags, is_up = 0x8914, 1
+    with socket.socket() as any_socket:
+        fcntl.ioctl(any_socket, set_flags, struct.pack("16sH14s", b"lo", is_up, b""))
+    with tempfile.TemporaryDirectory() as folder:
+        # PostgreSQL runs as another user.
+        os.chmod(folder, 0o755)
+        terminal = Terminal(Path(folder), wheel, page)
+        played = Page(page, terminal)
+        try:
+            played.play()
+        except Failed as why:
+            sys.exit(f"{why}\n--- the end of the screen\n{terminal.printed()[-2000:]}")
+        finally:
+            # What does not end in good order ends with the namespace.
+            with contextlib.suppress(Failed, BrokenPipeError):
+                terminal.run("stop_all", STOP_WITHIN)
+        print(", ".join(f"{count} {what}" for what, count in sorted(played.counts.items())))
+
+
+def main(wheel: str, words: list[str]) -> None:
+    def play(page: Path) -> bool:
+        # A shell is the first process there: it reaps orphans.
+        apart = ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
+        own = [sys.executable, "-B", __file__, "--inside", wheel, str(page)]
+        command = [*apart, "sh", "-c", '"$@"; exit $?', "sh", *own]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        verdict = "ok" if done.returncode == 0 else "FAILED"
+        print(
+            f"{verdict} {page.relative_to(ROOT)}: {(done.stdout + done.stderr).strip()}", flush=True
+        )
+        return done.returncode == 0
+
+    pages = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+    for page in sorted((ROOT / "docs/use").glob("*.md")):
+        if "```python" not in page.read_text() and not words:
+            sys.exit(f"{page.relative_to(ROOT)} shows no example in Python")
+    pages = [page for page in pages if blocks(page.read_text(), stage_of(page))]
+    chosen = [p for p in pages if not words or any(w in str(p.relative_to(ROOT)) for w in words)]
+    with ThreadPoolExecutor(PAGES_AT_ONCE) as pool:
+        verdicts = list(pool.map(play, chosen))
+    sys.exit(0 if verdicts and all(verdicts) else 1)
+
+
+if sys.argv[1] == "--inside":
+    inside(sys.argv[2], Path(sys.argv[3]))
+else:
+    main(os.path.abspath(sys.argv[1]), sys.argv[2:])

@@ -1,0 +1,1 @@
+## not run, cargo: cargo

@@ -1,0 +1,2 @@
+## not run, hours: promtool
+## not run, hours: synod series unpack

@@ -1,0 +1,2 @@
+## not run, hours: --seeds 1000
+## not run, cargo: cargo

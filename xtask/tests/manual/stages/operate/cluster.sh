@@ -1,0 +1,12 @@
+# The package would bring the user `synod`, whom the page's `install` names.
+install() { command install "${@:3}"; }
+## not run, systemd: dpkg
+## file etc/synod/synod.toml: name = "n1"
+## not run, systemd: systemctl
+## after: systemctl enable
+synod server --config /etc/synod/synod.toml 2>n1.log &
+for n in 2 3; do
+  sed "/^initial-cluster/!{s/n1/n$n/; s/10.0.0.1/10.0.0.$n/; s|,https://127.0.0.1:2379||; s|lib/synod|&$n|}" /etc/synod/synod.toml >n$n.toml
+  synod server --config n$n.toml --listen-http-urls '' 2>n$n.log &
+done
+eventually synod status --ready --cluster-file cluster.pem

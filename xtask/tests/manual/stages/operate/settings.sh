@@ -1,0 +1,1 @@
+echo 'name = "n1"' >/etc/synod/synod.toml

@@ -1,0 +1,3 @@
+up --nodes 1
+## not run, systemd: dpkg
+## not run, systemd: systemctl

@@ -1,0 +1,1 @@
+## sample: INFO synod::event

@@ -1,0 +1,39 @@
+needs jq
+# What the page shows depends on what the machine has, so every node offers the same.
+export SYNOD_JOB_OFFER=cores=2,gpus=1xV100:16GiB
+printf '#!/bin/sh\ntest -n "$SYNOD_PORT_WEB"\n' >serve
+chmod +x serve
+## background: synod up
+## after: synod up
+is_up
+takes_jobs 3
+## varies: synod job plan --gpus
+## before: synod server --jobs
+stop_all
+## background: synod server --jobs
+## after: synod server --jobs
+takes_jobs 1
+stop_all
+synod server --name n1 --jobs --listen-client-urls http://10.0.0.1:2379,http://127.0.0.1:2379 2>n1.log &
+takes_jobs 1
+## background: synod worker
+## after: synod worker
+takes_jobs 2
+## before: role add worker
+stop_all
+synod cluster-file cluster.pem
+export SYNOD_CLUSTER_FILE=~/cluster.pem SYNOD_ENDPOINTS=10.0.0.1:2379
+node 1 --data-dir secure
+eventually synod status --ready
+## before: --cacert ca.pem --cert worker.pem
+unset SYNOD_CLUSTER_FILE
+## after: --cacert ca.pem --cert worker.pem
+export SYNOD_CLUSTER_FILE=~/cluster.pem
+takes_jobs 1
+## not run, systemd: systemctl
+## file count.hcl: job "count"
+## after: job "count"
+synod job plan count.hcl
+## before: --strategy fast
+printf '#!/bin/sh\n' >/srv/train
+chmod +x /srv/train
