@@ -37,7 +37,7 @@ PAGES_AT_ONCE = 2
 #: A stage ends with this code if the machine lacks a program, as in automake's tests.
 SKIPPED = 77
 #: Folders of the machine that examples name. Here they lie in the page's own folder.
-FOLDERS = r"(?<![\w./])(/etc/synod|/var/lib/synod|/usr/local/bin|/run/postgresql|/srv|/home/you)"
+FOLDERS = r"(?<![\w./])(/etc/synod|/var/lib/synod|/usr/local/bin|/run/postgresql|/srv)"
 #: What is done with a block of a language, unless the stage says something else.
 CHECKS = {
     "python": "python example.python",
@@ -106,7 +106,8 @@ class Page:
     def local(self, text: str) -> str:
         """With the other machines' addresses on loopback, and the system's folders in ours."""
         text = text.replace("10.0.0.", "127.0.10.")
-        return re.sub(FOLDERS, lambda found: f"{self.terminal.folder}{found[1]}", text)
+        text = re.sub(FOLDERS, lambda found: f"/home/you{found[1]}", text)
+        return text.replace("/home/you", str(self.terminal.folder))
 
     def must(self, script: str) -> None:
         if not self.terminal.run(self.local(script)):

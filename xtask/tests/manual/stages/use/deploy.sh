@@ -1,5 +1,5 @@
 mkdir /srv/shop
-printf '#!/bin/sh\nexec python3 -m http.server --bind 127.0.0.1 $PORT\n' | tee /srv/mailer >/srv/shop/web
+printf '#!/bin/sh\ntouch up\nexec python3 -m http.server --bind 127.0.0.1 $PORT\n' | tee /srv/mailer >/srv/shop/web
 chmod +x /srv/mailer /srv/shop/web
 ## background: synod up
 ## after: synod up
@@ -7,6 +7,7 @@ is_up
 takes_jobs 3
 ## file shop.hcl: job "shop"
 ## after: job "shop"
+synod file set shop/db-url none --parents
 synod deploy shop.hcl
 curl -H 'Host: shop.example.com' 127.0.0.1:8080
 ## varies: synod job drain
