@@ -1,1 +1,1 @@
-## not run, hours: pytest
+## not run, internet: pytest
