@@ -9,4 +9,7 @@ for n in 2 3; do
   sed "/^initial-cluster/!{s/n1/n$n/; s/10.0.0.1/10.0.0.$n/; s|,https://127.0.0.1:2379||; s|lib/synod|&$n|}" /etc/synod/synod.toml >n$n.toml
   synod server --config n$n.toml --listen-http-urls '' 2>n$n.log &
 done
-eventually 'synod status --cluster-file cluster.pem | grep "All is well: 3"'
+eventually 'synod explain --cluster-file cluster.pem | grep "3 of 3"'
+# On a busy machine, the cluster rightly says that it is short of processors.
+## varies: synod status
+## varies: synod explain
