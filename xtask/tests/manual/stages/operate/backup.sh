@@ -13,11 +13,15 @@ synod server --config t1.toml 2>t1.log &
 eventually synod get greeting --endpoints 10.0.0.4:2379
 ## before: last.db
 node 1 --data-dir /var/lib/synod.old
+eventually synod status --ready
+## before: --cell events
+stop_all
+unset SYNOD_CLUSTER_FILE
+node 1 --data-dir without-users
 eventually synod cell create events --prefix /registry/events/
 synod put /registry/events/a 1
 ## before: make-mirror
 stop_all
-unset SYNOD_CLUSTER_FILE
 synod snapshot restore events.db --name n9 --initial-cluster n9=http://10.0.0.9:2380
 node 9
 node 1
