@@ -3,12 +3,14 @@
 #[path = "../cluster/common/mod.rs"]
 mod common;
 mod etcdctl;
+mod first_words;
 mod logs;
 mod manual;
 mod moves;
 mod mutations;
 mod older;
 mod pages;
+mod python;
 mod secure;
 mod up;
 mod who;
