@@ -37,7 +37,7 @@ pub fn older(root: &Path, program: &str) -> Result<(), String> {
         });
         let (low, middle, high) = (ratios[PAIRS / 4], ratios[PAIRS / 2], ratios[3 * PAIRS / 4]);
         let line = format!(
-            "| {what} | {now:.4}, {old:.4} | **{middle:.2}** | {low:.2} to {high:.2} | 1.05 |\n"
+            "| {what} | {now:.4}, {old:.4} | **{middle:.2}** | {low:.2} to {high:.2} | 1.03 |\n"
         );
         eprint!("{line}");
         text += &line;

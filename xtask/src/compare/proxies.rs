@@ -242,7 +242,7 @@ pub fn proxies(root: &Path) -> Result<(), String> {
     let (own, peer) = (medians["Synod"], medians["HAProxy 2.6"]);
     let _ = writeln!(
         text,
-        "\nSynod ÷ HAProxy: requests per CPU second {:.2} (bar 0.8), p99 {:.2} (bar 1.2), bytes {:.2} (bar 0.95).",
+        "\nSynod ÷ HAProxy: requests per CPU second {:.2} (bar 0.9), p99 {:.2} (bar 1), bytes {:.2} (bar 0.95).",
         own[1] / peer[1],
         own[2] / peer[2],
         own[3] / peer[3]
