@@ -290,7 +290,7 @@ async fn by_http(mut authority: String, mut path: String, rules: Rules) -> Outco
         let words = format!("http://{authority}{path}: {}", answer.status);
         let place = answer.headers.get("location").and_then(|place| place.to_str().ok());
         match (rules, answer.status.as_u16(), place) {
-            (_, 200..300, _) | (Rules::Own, 300..400, _) => return Ok(Passed::All),
+            (_, 200..=299, _) | (Rules::Own, 300..=399, _) => return Ok(Passed::All),
             (Rules::Consul { .. }, 429, _) => return Ok(Passed::Warns(words)),
             (Rules::Consul { follows: true }, 301..=303 | 307 | 308, Some(place)) => {
                 let next = redirected(&authority, &path, place);

@@ -219,11 +219,10 @@ impl Watched {
         let _ = self.ends.set(why.to_owned());
     }
 
-    /// As they are now.
-    pub fn signals(&self) -> Signals {
-        let (handle, published) = (&self.handle, self.handle.published());
+    /// How the node hears each of the others.
+    fn peers(&self, past: &Past) -> Vec<Peer> {
+        let handle = &self.handle;
         let (connected, silent) = (handle.connected(), handle.silent());
-        let past = self.past.lock().unwrap_or_else(|e| e.into_inner());
         let span = past.looks.front().zip(past.looks.back());
         let sums = |peer: &NodeId| {
             let (first, last) = span?;
@@ -251,6 +250,13 @@ impl Watched {
                 returns: handle.returns(peer),
             }
         });
+        peers.collect()
+    }
+
+    /// As they are now.
+    pub fn signals(&self) -> Signals {
+        let (handle, published) = (&self.handle, self.handle.published());
+        let past = self.past.lock().unwrap_or_else(|e| e.into_inner());
         let (asks, requests, open) = self.own.clients.demand().most(ASKS);
         let (vain, ..) = self.own.clients.vain().most(ASKS);
         let deaf = self.own.clients.demand().all_deaf();
@@ -268,7 +274,7 @@ impl Watched {
             disk: synod_host::machine::disk(handle.data_dir()).map(|(all, free)| (free, all)),
             alarms: alarms_of(handle),
             cells: self.cells(&past),
-            peers: peers.collect(),
+            peers: self.peers(&past),
             memory: past.memory.map(|(all, free)| (free, all)),
             clock_ms: unix_ms(clock),
             version: env!("CARGO_PKG_VERSION").into(),
@@ -292,7 +298,7 @@ impl Watched {
             ends: self.ends.get().cloned().unwrap_or_default(),
             ..Signals::default()
         };
-        if let Some((first, last)) = span {
+        if let Some((first, last)) = past.looks.front().zip(past.looks.back()) {
             let seconds = (last.at - first.at).as_secs_f64().max(0.001);
             let from = past.looks.iter().rev().nth(LATEST).unwrap_or(first);
             signals.writes = last.writes - from.writes;

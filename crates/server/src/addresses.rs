@@ -95,7 +95,7 @@ pub const KINDS: [Kind; 11] = [
         setting: "`synod worker --listen`",
         port: "2378",
         serves: "the nodes: what [jobs](../use/jobs.md) have written",
-        whom: "whoever has the worker's key, which stands in its tasks' records",
+        whom: "whoever has the worker's key, which is in its tasks' records",
     },
 ];
 
