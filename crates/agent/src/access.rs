@@ -124,7 +124,7 @@ pub fn advice(failure: &str) -> Option<&'static str> {
     }
     if failure == "etcdserver: permission denied" {
         return Some(
-            "ask as a user whose role has a right on these keys, or give it one (`etcdctl role`)",
+            "ask as a user whose role has a right on these keys, or give it one (`synod role`)",
         );
     }
     failure.contains("no endpoint answers").then(|| match named() {

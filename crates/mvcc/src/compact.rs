@@ -14,7 +14,9 @@ use crate::records::{self, Past};
 use crate::state::State;
 use crate::store::{Read, Space, Store, StoreError};
 use crate::types::{Error, MemberInfo, Outcome};
+use crate::users::ROOT;
 use bytes::Bytes;
+use std::sync::Arc;
 use synod_base::planted;
 
 /// By how much a restore moves the revision up, unless told otherwise: more
@@ -112,6 +114,11 @@ impl<S: Store> State<S> {
             self.remove_member(member);
         }
         self.bootstrap(members);
+        // A cell other than the first knows that access is checked, and no user: it would refuse everybody.
+        if self.users.enabled && !self.users.users.contains_key(ROOT) {
+            self.users = Arc::default();
+            self.writes.remove(Space::Meta, Bytes::from_static(meta::USERS));
+        }
         self.writes.remove(Space::Meta, Bytes::from_static(meta::BOUNDARY));
         self.writes.remove(Space::Meta, Bytes::from_static(meta::CELLS));
         let cells = std::mem::take(&mut self.cells);

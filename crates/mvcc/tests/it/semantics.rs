@@ -329,6 +329,15 @@ fn an_update_brings_no_removed_member_back() {
 }
 
 #[test]
+fn a_restored_cell_of_a_cluster_with_users_takes_requests() {
+    let mut s = state();
+    ok(&mut s, Command::Users(synod_mvcc::UsersChange::Follow(7)));
+    assert!(s.commit().is_ok() && s.reader().published().users().enabled);
+    s.rebase(REVISION_BUMP, 0, 0, []);
+    ok(&mut s, Command::Put(put("a", "1")));
+}
+
+#[test]
 fn a_restored_state_moves_on() {
     let mut s = state();
     ok(&mut s, Command::LeaseGrant { id: 5, ttl: 60, clock: 0 });

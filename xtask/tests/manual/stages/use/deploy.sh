@@ -11,5 +11,9 @@ synod file set shop/db-url none --parents
 synod deploy shop.hcl
 curl -H 'Host: shop.example.com' 127.0.0.1:8080
 ## varies: synod job drain
-## before: role grant-permission
+## before: grant-permission worker
 synod role add worker
+## not run, systemd: systemctl kill
+## sample: requests to it failed
+## before: grant-permission shop read
+synod role add shop
