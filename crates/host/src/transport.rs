@@ -673,14 +673,14 @@ mod tests {
         let mut frame = Vec::new();
         put_frame(&mut frame, 1, |out| message.encode(out));
         let mut sent = 0;
-        while timeout(Duration::from_secs(1), sender.write_all(&frame)).await.is_ok() {
-            sent += frame.len();
+        let rest = |sent: usize| &frame[sent % frame.len()..];
+        while let Ok(written) = timeout(Duration::from_secs(1), sender.write(rest(sent))).await {
+            sent += written.expect("sent");
             assert!(sent < 3 * UNTAKEN_BYTES_MAX, "it is read without an end");
         }
         assert!(sent >= UNTAKEN_BYTES_MAX, "{sent} bytes only");
         mailbox.take(&mut Vec::new());
-        // The rest of the frame that was begun.
-        let more = timeout(Duration::from_secs(10), sender.write_all(&frame)).await;
+        let more = timeout(Duration::from_secs(10), sender.write_all(rest(sent))).await;
         more.expect("it is read again").expect("sent");
     }
 }

@@ -63,7 +63,9 @@ async fn page(cell: Keyspace, path: String) -> Response<Body> {
     if !path.starts_with('/') || path.contains('\0') {
         return refuse(StatusCode::BAD_REQUEST, format!("{path:?} is no path: one begins with /"));
     }
-    match node(&cell, &path).await {
+    // People type `/a/` for `/a`.
+    let path = Some(path.trim_end_matches('/')).filter(|path| !path.is_empty()).unwrap_or("/");
+    match node(&cell, path).await {
         Ok(Some(found)) => respond(StatusCode::OK, "application/json", found.to_string()),
         Ok(None) => refuse(StatusCode::NOT_FOUND, format!("there is no node {path:?}")),
         Err(e) if e.kind() == Kind::PermissionDenied => {

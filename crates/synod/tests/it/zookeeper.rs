@@ -208,7 +208,8 @@ fn the_tree_and_its_clients_troubles_are_shown() {
     let (_, shown) = get("/synod/zookeeper?path=%2Fa+b");
     assert!(shown["data"] == "data" && shown["acl"][0] == "world:anyone:cdrwa", "{shown}");
     assert_eq!(shown["owner"], format!("{:x}", client.session));
-    let (_, hidden) = get("/synod/zookeeper?path=/secret");
+    assert_eq!(get("/synod/zookeeper?path=/none/").0, 404);
+    let (_, hidden) = get("/synod/zookeeper?path=/secret/");
     assert!(
         hidden["bytes"] == 4 && hidden["data"].is_null() && hidden["acl"].is_null(),
         "{hidden}"
