@@ -272,6 +272,8 @@ struct Agent<'a> {
     ran: Instant,
     /// Its ports have not answered yet.
     begins: bool,
+    /// Whether the checked ports are the command's own: they were not answered when the checks first passed.
+    own_ports: Option<bool>,
     /// How often it has ended without a steady run.
     ends: u32,
     record: watch::Sender<InstanceRecord>,
@@ -301,6 +303,7 @@ impl<'a> Agent<'a> {
             child: None,
             ran: Instant::now(),
             begins: false,
+            own_ports: None,
             ends: 0,
             record,
         }
@@ -426,6 +429,9 @@ impl<'a> Agent<'a> {
 
     /// A check ended.
     fn checked(&mut self, result: Outcome<Passed>, health: &mut Health) {
+        if let Ok(passed) = &result {
+            self.own_ports.get_or_insert(*passed == Passed::Others);
+        }
         if self.begins {
             match &result {
                 Ok(Passed::All | Passed::Warns(_)) => {
@@ -520,7 +526,7 @@ impl<'a> Agent<'a> {
                 Ok(child) => (self.child, self.ran) = (Some(child), Instant::now()),
                 Err(e) => return self.refuse(&e),
             }
-            self.begins = self.plan.checks.ask_a_port();
+            self.begins = self.plan.checks.ask_a_port() && self.own_ports != Some(false);
         }
         let token = self.office.as_ref().map_or(0, Lock::token);
         self.plan.say(&format!("is active, token {token}"));
