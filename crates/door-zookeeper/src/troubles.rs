@@ -75,7 +75,7 @@ impl Troubles {
         let (mut known, now) = (self.known(), Instant::now());
         let told = known.no_session.as_ref().map(|(.., told)| *told);
         let told = told.filter(|told| told.elapsed() < AGAIN_WITHIN).unwrap_or_else(|| {
-            tracing::warn!(error = %why, "ZooKeeper's clients are refused for now");
+            tracing::warn!(error = %why, "this node gives ZooKeeper's clients no sessions");
             now
         });
         known.no_session = Some((why.to_string(), now, told));
