@@ -12,7 +12,6 @@ use crate::image::{self, Label};
 use crate::keyspace::{self as keys, Blob, Change};
 use crate::pieces::Pieces;
 use crate::repair::UNNAMED_MAX;
-use crate::serve::write;
 use crate::store::beside;
 use crate::stripes::{Piece, Striper};
 use crate::time;
@@ -221,7 +220,7 @@ async fn keep(
         let all: Outcome<Vec<Bytes>> = some.drain(..).collect();
         let all = all.map_err(std::io::Error::other)?;
         last = all.last().cloned().unwrap_or(last);
-        writing = write(writing, all).await?;
+        writing = writing.write(&all).await?;
     }
     // Without a foot the client has given up.
     image::size(blob, &last).map_err(std::io::Error::other)?;

@@ -12,6 +12,7 @@
 use crate::blob_id::BlobId;
 use crate::buffers::Buffer;
 use bytes::{BufMut, Bytes, BytesMut};
+use crc_fast::{CrcAlgorithm, Digest};
 use serde::{Deserialize, Serialize};
 use synod_base::crc32c_append;
 
@@ -91,12 +92,11 @@ fn frame_sum(blob: BlobId, index: u64, data: &[u8]) -> [u8; SUM] {
 /// Whether a frame is right.
 pub fn check_frame(blob: BlobId, index: u64, frame: &[u8]) -> Result<(), String> {
     let (data, sum) = frame.split_at(frame.len().saturating_sub(SUM));
-    match frame_sum(blob, index, data) == sum {
-        true => Ok(()),
-        false => {
-            Err(format!("the checksum at byte {} of the data is wrong", index * FRAME_DATA as u64))
-        }
-    }
+    if frame_sum(blob, index, data) == sum { Ok(()) } else { Err(wrong_sum(index)) }
+}
+
+fn wrong_sum(frame: u64) -> String {
+    format!("the checksum at byte {} of the data is wrong", frame * FRAME_DATA as u64)
 }
 
 fn foot_sum(blob: BlobId, size: u64) -> u32 {
@@ -179,65 +179,86 @@ impl Encoder {
     }
 }
 
-/// Checks an image as it comes, in whatever pieces.
+/// The CRC32C of any bytes that are followed by their own.
+const RESIDUE: u64 = 0x4867_4bc7;
+
+/// Checks an image as it comes, in whatever pieces, without a copy of them.
 pub struct Checker {
     blob: BlobId,
-    buffer: BytesMut,
+    /// The head, until it is whole; then the last bytes, which may be the foot.
+    kept: Vec<u8>,
     in_head: bool,
-    index: u64,
+    /// Bytes of frames so far, and the sum of the one that is not full.
+    framed: u64,
+    sum: Digest,
 }
 
 impl Checker {
     pub fn new(blob: BlobId) -> Checker {
-        Checker { blob, buffer: BytesMut::new(), in_head: true, index: 0 }
+        let sum = Digest::new(CrcAlgorithm::Crc32Iscsi);
+        Checker { blob, kept: Vec::new(), in_head: true, framed: 0, sum }
     }
 
-    /// Takes what came; gives what is known to be right of it.
-    pub fn take(&mut self, data: &[u8]) -> Result<Vec<Bytes>, String> {
-        self.buffer.extend_from_slice(data);
-        let mut right = Vec::new();
+    /// Takes what came.
+    pub fn take(&mut self, mut data: &[u8]) -> Result<(), String> {
+        while self.in_head && !data.is_empty() {
+            let begun = self.kept.len() >= HEAD_BEGIN;
+            let wanted = if begun { head_length(&self.kept)? } else { HEAD_BEGIN };
+            let (some, rest) = data.split_at(data.len().min(wanted - self.kept.len()));
+            self.kept.extend_from_slice(some);
+            data = rest;
+            if begun && self.kept.len() == wanted {
+                if label(&std::mem::take(&mut self.kept))?.blob != self.blob {
+                    return Err("it is another blob".into());
+                }
+                self.in_head = false;
+            }
+        }
         if self.in_head {
-            if self.buffer.len() < HEAD_BEGIN {
-                return Ok(right);
-            }
-            let length = head_length(&self.buffer)?;
-            if self.buffer.len() < length {
-                return Ok(right);
-            }
-            let head = self.buffer.split_to(length).freeze();
-            if label(&head)?.blob != self.blob {
-                return Err("it is another blob".into());
-            }
-            right.push(head);
-            self.in_head = false;
+            return Ok(());
         }
-        // With a foot's length behind it, what comes first is a full frame.
-        while self.buffer.len() >= FRAME + FOOT {
-            let frame = self.buffer.split_to(FRAME).freeze();
-            check_frame(self.blob, self.index, &frame)?;
-            self.index += 1;
-            right.push(frame);
-        }
-        Ok(right)
+        let of_frames = (self.kept.len() + data.len()).saturating_sub(FOOT);
+        let earlier: Vec<u8> = self.kept.drain(..of_frames.min(self.kept.len())).collect();
+        let (more, last) = data.split_at(of_frames - earlier.len());
+        self.kept.extend_from_slice(last);
+        self.frames(&earlier)?;
+        self.frames(more)
     }
 
-    /// All came: the last pieces, and the length of the data.
-    pub fn finish(mut self) -> Result<(Vec<Bytes>, u64), String> {
-        if self.in_head || self.buffer.len() < FOOT {
+    fn frames(&mut self, mut data: &[u8]) -> Result<(), String> {
+        while !data.is_empty() {
+            let (index, within) = (self.framed / FRAME as u64, self.framed as usize % FRAME);
+            if within == 0 {
+                self.sum.reset();
+                self.sum.update(&self.blob.0);
+                self.sum.update(&index.to_le_bytes());
+            }
+            let (some, rest) = data.split_at(data.len().min(FRAME - within));
+            self.sum.update(some);
+            self.framed += some.len() as u64;
+            data = rest;
+            if within + some.len() == FRAME {
+                self.end_frame()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn end_frame(&self) -> Result<(), String> {
+        let is_right = self.framed == 0 || self.sum.finalize() == RESIDUE;
+        if is_right { Ok(()) } else { Err(wrong_sum((self.framed - 1) / FRAME as u64)) }
+    }
+
+    /// All came: the length of the data.
+    pub fn finish(self) -> Result<u64, String> {
+        if self.in_head || self.kept.len() < FOOT {
             return Err("it ends too early".into());
         }
-        let last = self.buffer.split_to(self.buffer.len() - FOOT).freeze();
-        let size = size(self.blob, &self.buffer)?;
-        let full = self.index * FRAME_DATA as u64;
-        if full + last.len().saturating_sub(SUM) as u64 != size {
+        let size = size(self.blob, &self.kept)?;
+        if self.framed.checked_sub(SUM as u64 * frames(size)) != Some(size) {
             return Err(format!("it should have {size} bytes of data"));
         }
-        let foot = self.buffer.freeze();
-        if last.is_empty() {
-            return Ok((vec![foot], size));
-        }
-        check_frame(self.blob, self.index, &last)?;
-        Ok((vec![last, foot], size))
+        self.end_frame().map(|()| size)
     }
 }
 
@@ -260,23 +281,20 @@ pub mod tests {
         (out, data)
     }
 
-    fn checked(blob: BlobId, image: &[u8], step: usize) -> Result<(Vec<u8>, u64), String> {
-        let (mut checker, mut out) = (Checker::new(blob), Vec::new());
-        for piece in image.chunks(step) {
-            out.extend(checker.take(piece)?.into_iter().flatten());
-        }
-        let (last, size) = checker.finish()?;
-        out.extend(last.into_iter().flatten());
-        Ok((out, size))
+    fn checked(blob: BlobId, image: &[u8], step: usize) -> Result<u64, String> {
+        let mut checker = Checker::new(blob);
+        image.chunks(step).try_for_each(|piece| checker.take(piece))?;
+        checker.finish()
     }
 
     #[test]
     fn images_of_all_lengths_are_right() {
         let blob = BlobId::new(1);
-        for size in [1, 100, FRAME_DATA - 1, FRAME_DATA, FRAME_DATA + 1, 3 * FRAME_DATA, 200_001] {
+        for size in [0, 1, 100, FRAME_DATA - 1, FRAME_DATA, FRAME_DATA + 1, 3 * FRAME_DATA, 200_001]
+        {
             let (image, _) = image(blob, size);
-            for step in [1_000, FRAME, image.len()] {
-                assert_eq!(checked(blob, &image, step), Ok((image.clone(), size as u64)));
+            for step in [7, 1_000, FRAME, image.len()] {
+                assert_eq!(checked(blob, &image, step), Ok(size as u64));
             }
             assert!(checked(BlobId::new(2), &image, 5_000).is_err());
         }

@@ -14,6 +14,7 @@
 mod access;
 mod attributes;
 mod blob_id;
+mod block;
 mod buckets;
 mod buffers;
 mod chunks;

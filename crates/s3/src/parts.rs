@@ -4,7 +4,7 @@ use crate::blob_id::BlobId;
 use crate::hub::Hub;
 use crate::image::{Encoder, FRAME_DATA, Label, head};
 use crate::keyspace::Blob;
-use crate::serve::{Pace, write};
+use crate::serve::Pace;
 use crate::source::{Source, Stop};
 use crate::store::beside;
 use crate::stripes::{Stripe, frame_length, part_size, restore};
@@ -134,10 +134,10 @@ pub async fn compute(
         if !frame.is_empty() {
             pieces.extend(encoder.take(&mut frame));
         }
-        writing = write(writing, std::mem::take(&mut pieces)).await.map_err(text)?;
+        writing = writing.write(&std::mem::take(&mut pieces)).await.map_err(text)?;
     }
     let size = encoder.size();
-    let writing = write(writing, encoder.finish()).await.map_err(text)?;
+    let writing = writing.write(&encoder.finish()).await.map_err(text)?;
     beside(move || writing.finish()).await.map_err(text)?;
     Ok(size)
 }

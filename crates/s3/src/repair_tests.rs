@@ -164,8 +164,8 @@ async fn what_no_object_names_is_removed_and_nothing_else() {
 
     let orphan = BlobId::new(1_000);
     let (image, _) = crate::image::tests::image(orphan, 10);
-    let mut writing = store.begin(orphan).expect("a file");
-    writing.write(&[image.into()]).expect("room");
+    let writing = store.begin(orphan).expect("a file");
+    let writing = writing.write(&[image.into()]).await.expect("room");
     writing.finish().expect("durable");
     repair.remove_orphans(1_000).await.expect("it is not older");
     assert_eq!(copies(&nodes.folder("d")).len(), 1);

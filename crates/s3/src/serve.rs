@@ -8,7 +8,7 @@ use crate::keyspace::{self as keys, Blob, Fault, Secret};
 use crate::peers::{OWN, PROOF, is_proof, words};
 use crate::pieces::Pieces;
 use crate::query::Query;
-use crate::store::{READ_FRAMES, Reading, Writing, beside, is_lost};
+use crate::store::{READ_FRAMES, Reading, beside, is_lost};
 use bytes::Bytes;
 use http::{Method, Response, StatusCode};
 use http_body_util::BodyExt;
@@ -210,20 +210,12 @@ pub async fn receive(
         if let Some(pace) = &mut pace {
             pace.keep(data.len()).await;
         }
-        let right = checker.take(&data).map_err(wrong)?;
-        if !right.is_empty() {
-            writing = write(writing, right).await?;
-        }
+        checker.take(&data).map_err(wrong)?;
+        writing = writing.write(&[data]).await?;
     }
-    let (last, size) = checker.finish().map_err(wrong)?;
-    let writing = write(writing, last).await?;
+    let size = checker.finish().map_err(wrong)?;
     beside(move || writing.finish()).await?;
     Ok(size)
-}
-
-/// Writes without holding up the tasks that serve connections.
-pub async fn write(mut writing: Writing, pieces: Vec<Bytes>) -> io::Result<Writing> {
-    beside(move || writing.write(&pieces).map(|()| writing)).await
 }
 
 /// Removes copies, but none that an object needs: there is none, or other nodes have them all.

@@ -4,9 +4,11 @@
 //! same disk, always has room left.
 
 use crate::blob_id::{BlobId, random};
+use crate::block::{Block, LARGE, LARGE_MAX};
 use crate::buffers::Buffer;
 use crate::image::{self, FOOT, FRAME, HEAD_BEGIN, Label};
 use bytes::Bytes;
+use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::io::{ReadWriteFlags, preadv2};
 use std::fmt::Display;
 use std::fs::File;
@@ -14,12 +16,13 @@ use std::io::{self, ErrorKind, IoSliceMut, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
+use tokio::sync::Semaphore;
 
 /// Data are synced after so many bytes, and those of one copy at a time: the journal's syncs wait for all that
 /// the disk was given before.
-const SYNC_EVERY: u64 = 2 << 20;
+const SYNC_EVERY: usize = LARGE;
 /// Less does not hold up the journal, and the disk syncs many such copies at once.
-const LITTLE: u64 = 256 << 10;
+const LITTLE: usize = 256 << 10;
 /// What objects leave free of the disk, and at most which part of it: a tenth.
 const RESERVE: u64 = 1 << 30;
 /// Frames that are read at a time.
@@ -32,6 +35,7 @@ pub struct Store {
     held: Arc<Held>,
     /// Whoever syncs much has it.
     syncing: Arc<Mutex<()>>,
+    large_blocks: Arc<Semaphore>,
 }
 
 /// Files and their bytes in each of the 256 folders, once they were counted.
@@ -62,7 +66,8 @@ impl Store {
     /// Opens it, or makes it; what was not finished is removed.
     pub fn open(dir: &Path) -> io::Result<Store> {
         let held = Arc::new(Held(std::array::from_fn(|_| Mutex::new(None))));
-        let store = Store { dir: Arc::new(dir.to_owned()), held, syncing: Arc::default() };
+        let (syncing, large_blocks) = (Arc::default(), Arc::new(Semaphore::new(LARGE_MAX)));
+        let store = Store { dir: Arc::new(dir.to_owned()), held, syncing, large_blocks };
         match std::fs::remove_dir_all(store.unfinished()) {
             Err(e) if e.kind() != ErrorKind::NotFound => return Err(e),
             _ => {}
@@ -135,8 +140,8 @@ impl Store {
         let unique = u64::from_le_bytes(random());
         let path = self.unfinished().join(format!("{blob}-{unique:016x}"));
         let file = File::options().write(true).create_new(true).open(&path)?;
-        let (store, unsynced) = (self.clone(), 0);
-        Ok(Writing { store, blob, file: Some(file), path, unsynced })
+        let (store, block) = (self.clone(), Block::new());
+        Ok(Writing { store, blob, file: Some(file), path, block, unsynced: 0, is_direct: false })
     }
 
     /// Whose data a copy has, also if they are damaged.
@@ -231,34 +236,61 @@ pub struct Writing {
     blob: BlobId,
     file: Option<File>,
     path: PathBuf,
-    unsynced: u64,
+    block: Block,
+    unsynced: usize,
+    /// Whether the file is written past the system's cache.
+    is_direct: bool,
 }
 
 impl Writing {
-    /// Appends pieces of the image.
-    pub fn write(&mut self, pieces: &[Bytes]) -> io::Result<()> {
+    /// Appends pieces of the image. The task waits for the disk elsewhere, once for each block.
+    pub async fn write(mut self, pieces: &[Bytes]) -> io::Result<Writing> {
         for piece in pieces {
-            self.file.as_mut().ok_or(ErrorKind::NotFound)?.write_all(piece)?;
-            self.unsynced += piece.len() as u64;
+            let mut rest = self.block.take(piece, &self.store.large_blocks);
+            while !rest.is_empty() {
+                self = beside(move || self.write_block(true).map(|()| self)).await?;
+                rest = self.block.take(rest, &self.store.large_blocks);
+            }
         }
-        if self.unsynced >= SYNC_EVERY {
-            self.sync()?;
-            self.store.refuse_when_full()?;
-        }
-        Ok(())
+        Ok(self)
     }
 
-    fn sync(&mut self) -> io::Result<()> {
+    /// Empties the block, which is full, or the last one.
+    fn write_block(&mut self, is_full: bool) -> io::Result<()> {
+        let mut file = self.file.as_ref().ok_or(ErrorKind::NotFound)?;
+        self.unsynced += self.block.bytes().len();
+        let syncs = !is_full || self.unsynced >= SYNC_EVERY;
         let syncing = &self.store.syncing;
-        let _alone = (self.unsynced > LITTLE)
+        let _alone = (syncs && self.unsynced > LITTLE)
             .then(|| syncing.lock().unwrap_or_else(PoisonError::into_inner));
-        self.unsynced = 0;
-        self.file.as_mut().ok_or(ErrorKind::NotFound)?.sync_data()
+        if is_full && !self.is_direct {
+            // Some file systems have no way past their cache.
+            self.is_direct = fcntl_setfl(file, OFlags::DIRECT).is_ok();
+        }
+        let mut bytes = self.block.bytes();
+        if is_full && self.is_direct {
+            match file.write(bytes) {
+                Ok(written) => bytes = &bytes[written..],
+                // Others refuse it only now.
+                Err(e) if matches!(e.kind(), ErrorKind::InvalidInput | ErrorKind::Interrupted) => {}
+                Err(e) => return Err(e),
+            }
+        }
+        if !bytes.is_empty() && std::mem::take(&mut self.is_direct) {
+            fcntl_setfl(file, OFlags::empty())?;
+        }
+        file.write_all(bytes)?;
+        self.block.clear();
+        if syncs {
+            self.unsynced = 0;
+            file.sync_data()?;
+        }
+        if is_full { self.store.refuse_when_full() } else { Ok(()) }
     }
 
     /// Makes it durable, then gives it its name.
     pub fn finish(mut self) -> io::Result<()> {
-        self.sync()?;
+        self.write_block(false)?;
         self.name()?;
         // It has its name, and stays.
         self.file = None;
@@ -372,20 +404,20 @@ mod tests {
     use super::*;
     use crate::image::FRAME_DATA;
 
-    fn stored(store: &Store, size: usize) -> (BlobId, Vec<u8>) {
+    async fn stored(store: &Store, size: usize) -> (BlobId, Vec<u8>) {
         let blob = BlobId::new(1);
         let (image, data) = image::tests::image(blob, size);
-        let mut writing = store.begin(blob).expect("a file");
-        writing.write(&[image.into()]).expect("room");
+        let writing = store.begin(blob).expect("a file");
+        let writing = writing.write(&[image.into()]).await.expect("room");
         writing.finish().expect("durable");
         (blob, data)
     }
 
-    #[test]
-    fn what_was_written_is_read_and_what_was_not_finished_is_gone() {
+    #[tokio::test]
+    async fn what_was_written_is_read_and_what_was_not_finished_is_gone() {
         let dir = tempfile::tempdir().expect("a folder");
         let store = Store::open(dir.path()).expect("a store");
-        let (blob, data) = stored(&store, 5 * FRAME_DATA + 7);
+        let (blob, data) = stored(&store, 5 * FRAME_DATA + 7).await;
         let reading = store.read(blob).expect("it");
         let frames = reading.frames(4, 10).expect("the last two");
         let read: Vec<u8> = frames.iter().flat_map(|f| f[..f.len() - 4].to_vec()).collect();
@@ -393,26 +425,38 @@ mod tests {
         assert_eq!(store.verify(blob, None).expect("whole"), data.len() as u64);
         assert_eq!(store.list(blob.0[15]).expect("a folder"), [blob]);
 
-        let mut left = store.begin(BlobId::new(2)).expect("a file");
-        left.write(&[Bytes::from_static(b"x")]).expect("room");
-        drop(left);
+        let left = store.begin(BlobId::new(2)).expect("a file");
+        drop(left.write(&[Bytes::from_static(b"x")]).await.expect("room"));
         assert_eq!(std::fs::read_dir(store.unfinished()).expect("it").count(), 0);
         store.remove(blob).expect("removed");
         assert_eq!(store.held(), (0, 0), "nothing was counted");
         store.count().expect("counted");
         store.remove(blob).expect("it is gone already");
-        let (_, data) = stored(&store, 1_000);
+        let (_, data) = stored(&store, 1_000).await;
         let (files, bytes) = store.held();
         assert!(files == 1 && bytes > data.len() as u64);
         assert_eq!(reading.frames(0, 1).expect("whoever reads it reads on").len(), 1);
         assert!(is_lost(&store.verify(blob, None).expect_err("gone")));
     }
 
-    #[test]
-    fn flipped_and_cut_bytes_are_found() {
+    #[tokio::test]
+    async fn files_of_several_blocks_are_whole_with_large_ones_and_without() {
         let dir = tempfile::tempdir().expect("a folder");
         let store = Store::open(dir.path()).expect("a store");
-        let (blob, _) = stored(&store, FRAME_DATA + 100);
+        for size in [LARGE - 300, 2 * LARGE + 1] {
+            for taken in [0, LARGE_MAX as u32] {
+                let _others = store.large_blocks.try_acquire_many(taken).expect("all are back");
+                let (blob, _) = stored(&store, size).await;
+                assert_eq!(store.verify(blob, None).expect("whole"), size as u64);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn flipped_and_cut_bytes_are_found() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let store = Store::open(dir.path()).expect("a store");
+        let (blob, _) = stored(&store, FRAME_DATA + 100).await;
         let whole = std::fs::read(store.path(blob)).expect("the file");
         for at in [0, 9, 20, 100, 40_000, whole.len() - 30, whole.len() - 16, whole.len() - 1] {
             let mut bad = whole.clone();

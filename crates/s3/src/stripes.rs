@@ -161,7 +161,7 @@ pub fn frame_length(size: u64, data: usize, part: usize, stripe: u64) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::image::{Checker, Label, head};
+    use crate::image::{Checker, FOOT, FRAME, Label, head};
 
     const LAYOUTS: [Redundancy; 4] = [
         Redundancy { data: 2, parity: 2 },
@@ -191,12 +191,11 @@ mod tests {
         keep(striper.finish().expect("it is coded"));
         let frames = |(part, image): (usize, &Vec<u8>)| {
             let mut checker = Checker::new(blob);
-            let mut found = checker.take(image).expect("right");
-            let (last, size) = checker.finish().expect("whole");
+            checker.take(image).expect("right");
+            let size = checker.finish().expect("whole");
             assert_eq!(size, part_size(data.len() as u64, of.data, part), "{of:?} {part}");
-            found.extend(last);
-            let inner = &found[1..found.len() - 1];
-            inner.iter().map(|frame| frame[..frame.len() - 4].to_vec()).collect()
+            let inner = image[head(&label).len()..image.len() - FOOT].chunks(FRAME);
+            inner.map(|frame| frame[..frame.len() - 4].to_vec()).collect()
         };
         images.iter().enumerate().map(frames).collect()
     }
