@@ -99,9 +99,9 @@ pub fn known(out: &mut BytesMut, ids: &[AuthId]) {
     }
 }
 
-pub fn names(out: &mut BytesMut, names: &[Bytes]) {
+pub fn names<'n>(out: &mut BytesMut, names: impl ExactSizeIterator<Item = &'n Bytes>) {
     out.put_i32(names.len() as i32);
-    names.iter().for_each(|name| out.string(name));
+    names.for_each(|name| out.string(name));
 }
 
 fn code_of(error: ZnodeError) -> i32 {

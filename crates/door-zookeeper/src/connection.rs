@@ -466,11 +466,12 @@ impl Connection<'_> {
             asked.push(Asked { xid, shapes, multi });
             requests.push(ops);
         }
-        match self.write(requests.clone()).await? {
+        let apart = if requests.len() > 1 { requests.clone() } else { Vec::new() };
+        match self.write(requests).await? {
             Ok(answers) => self.written(&asked, &answers).await?,
             // One that is refused must not take the others with it.
-            Err(_) if requests.len() > 1 => {
-                for (one, request) in asked.iter().zip(requests) {
+            Err(_) if !apart.is_empty() => {
+                for (one, request) in asked.iter().zip(apart) {
                     match self.write(vec![request]).await? {
                         Ok(answers) => self.written(std::slice::from_ref(one), &answers).await?,
                         Err(error) => self.bare(one.xid, error)?,

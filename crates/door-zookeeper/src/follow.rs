@@ -4,6 +4,7 @@
 //! **Invariant**: all that a connection is to hear up to a revision is on its way before
 //! [`Follow::until`] says that the revision was told.
 
+use crate::lists::Lists;
 use crate::watches::{Change, Client, Mode, News, Of, Watches, concerned};
 use bytes::Bytes;
 use hashbrown::HashMap;
@@ -32,6 +33,9 @@ pub struct TooMany;
 struct Table {
     watches: Watches,
     clients: HashMap<Client, (Session, UnboundedSender<Told>)>,
+    /// The connections of each session: more than one while it moves.
+    of_session: BTreeSet<(i64, Client)>,
+    lists: Lists,
     told: i64,
     last: Client,
 }
@@ -60,6 +64,7 @@ impl Table {
                     });
                 }
             }
+            self.lists.tell(*revision, event, None);
             self.end(*revision, event);
         }
         count
@@ -68,8 +73,9 @@ impl Table {
     /// Tells whose session it was if this event ends it or gives it to another connection.
     fn end(&mut self, revision: i64, event: &Event) {
         let Some(id) = znode_session_of_key(&event.kv.key) else { return };
-        for (session, way) in self.clients.values() {
-            if session.id == id && (event.deleted || session.is_taken_by(revision)) {
+        let its = self.of_session.range((id, 0)..=(id, Client::MAX));
+        for (session, way) in its.filter_map(|(_, client)| self.clients.get(client)) {
+            if event.deleted || session.is_taken_by(revision) {
                 let _ = way.send(Told::Over);
             }
         }
@@ -111,6 +117,7 @@ impl Follow {
             None => {
                 // The clients come again and say what they have seen.
                 table.told = member.feed().newest();
+                table.lists = Lists::default();
                 for (_, way) in table.clients.values() {
                     let _ = way.send(Told::Over);
                 }
@@ -126,14 +133,38 @@ impl Follow {
         table.last += 1;
         let client = table.last;
         table.clients.insert(client, (session, way));
+        table.of_session.insert((session.id, client));
         (client, hears)
     }
 
     /// A connection has gone.
     pub fn leave(&self, client: Client) {
         let mut table = self.lock();
-        table.clients.remove(&client);
+        if let Some((session, _)) = table.clients.remove(&client) {
+            table.of_session.remove(&(session.id, client));
+        }
         table.watches.remove(client);
+    }
+
+    /// Makes something of a node's children when it had this `pzxid`, if they are known.
+    pub fn listed<T>(
+        &self,
+        path: &[u8],
+        pzxid: i64,
+        make: impl FnOnce(&BTreeSet<Bytes>) -> T,
+    ) -> Option<T> {
+        self.lock().lists.get(path, pzxid).map(make)
+    }
+
+    /// Follows a node's children, which were read at a revision.
+    pub fn list(&self, member: &Handle, path: &[u8], pzxid: i64, read_at: i64, names: &[Bytes]) {
+        let mut table = self.lock();
+        let Some((revisions, _)) = member.feed().since(read_at) else { return };
+        table.lists.keep(path, pzxid, read_at, names);
+        let told = table.told;
+        for late in revisions.iter().take_while(|revision| revision.revision <= told) {
+            late.events.iter().for_each(|event| table.lists.tell(late.revision, event, Some(path)));
+        }
     }
 
     /// Watches nodes that a client has seen as of a revision. Gives those that have changed since, of

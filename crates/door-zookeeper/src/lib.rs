@@ -18,6 +18,7 @@ mod auth;
 mod connection;
 mod follow;
 pub mod jute;
+mod lists;
 mod metrics;
 mod reads;
 mod server;

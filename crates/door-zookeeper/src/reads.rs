@@ -44,7 +44,7 @@ impl Connection<'_> {
                 paths.retain(|path| path.starts_with(&prefix));
                 self.catch_up(tree.revision()).await?;
                 let head = (xid, tree.revision(), 0);
-                answer::reply(&mut self.wire.goes, head, |out| answer::names(out, &paths));
+                answer::reply(&mut self.wire.goes, head, |out| answer::names(out, paths.iter()));
                 Ok(())
             }
             Ask::Reads(reads) => self.answer_reads(xid, reads).await,
@@ -73,6 +73,18 @@ impl Connection<'_> {
         }
     }
 
+    /// The names of a node's children, as they are sent.
+    async fn children(&self, tree: &Tree, path: &[u8], node: &Node) -> io::Result<BytesMut> {
+        let (follow, pzxid, mut out) = (&self.server.follow, node.stat.pzxid, BytesMut::new());
+        follow.until(tree.revision()).await;
+        if follow.listed(path, pzxid, |names| answer::names(&mut out, names.iter())).is_none() {
+            let names = tree.children(path).await.map_err(failed)?;
+            follow.list(self.server.cell.handle(), path, pzxid, tree.revision(), &names);
+            answer::names(&mut out, names.iter());
+        }
+        Ok(out)
+    }
+
     async fn answer_about(&mut self, xid: i32, ask: Ask) -> io::Result<()> {
         let (path, of, needed) = match &ask {
             Ask::Exists { path, watch } | Ask::Data { path, watch } => {
@@ -96,12 +108,10 @@ impl Connection<'_> {
                 break (tree, found);
             }
         };
-        let (mut names, mut below) = (Vec::new(), 0);
-        match &ask {
-            Ask::Children { .. } if found.is_some() => {
-                names = tree.children(path).await.map_err(failed)?;
-            }
-            Ask::CountBelow { .. } => below = tree.count_below(path).await.map_err(failed)?,
+        let (mut names, mut below) = (BytesMut::new(), 0);
+        match (&ask, &found) {
+            (Ask::Children { .. }, Some(node)) => names = self.children(&tree, path, node).await?,
+            (Ask::CountBelow { .. }, _) => below = tree.count_below(path).await.map_err(failed)?,
             _ => {}
         }
         self.catch_up(tree.revision()).await?;
@@ -121,7 +131,7 @@ impl Connection<'_> {
                 answer::stat(out, &node.stat);
             }
             Ask::Children { stat, .. } => {
-                answer::names(out, &names);
+                out.put_slice(&names);
                 if stat {
                     answer::stat(out, &node.stat);
                 }
@@ -142,9 +152,9 @@ impl Connection<'_> {
                     all.buffer(node.data().as_deref());
                     answer::stat(&mut all, &node.stat);
                 }
-                (Ok(Some(_)), Of::Children) => {
+                (Ok(Some(node)), Of::Children) => {
                     answer::part(&mut all, GET_CHILDREN);
-                    answer::names(&mut all, &tree.children(&path).await.map_err(failed)?);
+                    all.put(self.children(&tree, &path, &node).await?);
                 }
                 (Ok(None), _) => answer::failed_part(&mut all, code::NO_NODE),
                 (Err(error), _) => answer::failed_part(&mut all, error),

@@ -1,5 +1,5 @@
 //! The live pairs that were written last, so that a put of a key that is often
-//! written does not search the store for the pair before it.
+//! written does not search the store for the pair before it; and keys that were looked for in vain.
 //!
 //! **Invariants**
 //! - What is in here is what [`Space::Latest`](crate::Space::Latest) holds under
@@ -8,6 +8,7 @@
 //!   bound on memory is slots times the largest value that is taken.
 
 use crate::records::Live;
+use bytes::Bytes;
 use synod_base::crc32c;
 
 /// Most slots; a power of two. A key that shares its slot with another that is also
@@ -21,11 +22,26 @@ const _: () =
     assert!(SLOTS.is_power_of_two() && SLOTS <= 1 << 16 && SLOTS_AT_FIRST.is_power_of_two());
 const _: () = assert!(SLOTS * PAIR_BYTES_MAX <= 32 << 20);
 
+/// What is known of a key.
+enum Known {
+    Live(Live),
+    Missing(Bytes),
+}
+
+impl Known {
+    fn key(&self) -> &Bytes {
+        match self {
+            Known::Live(live) => &live.kv.key,
+            Known::Missing(key) => key,
+        }
+    }
+}
+
 /// See the file's header.
 #[derive(Default)]
 pub(crate) struct Hot {
     /// Empty until the first pair comes.
-    slots: Vec<Option<Live>>,
+    slots: Vec<Option<Known>>,
     taken: usize,
 }
 
@@ -37,20 +53,29 @@ impl Hot {
         mixed as usize & self.slots.len().wrapping_sub(1)
     }
 
-    /// The live pair of a key, if it is here.
-    pub(crate) fn get(&self, key: &[u8]) -> Option<Live> {
-        let live = self.slots.get(self.slot(key))?.as_ref()?;
-        (live.kv.key == key).then(|| live.clone())
+    /// What it knows of a key: nothing, that there is no such pair, or its live pair.
+    pub(crate) fn get(&self, key: &[u8]) -> Option<Option<Live>> {
+        match self.slots.get(self.slot(key))?.as_ref().filter(|known| known.key() == key)? {
+            Known::Live(live) => Some(Some(live.clone())),
+            Known::Missing(_) => Some(None),
+        }
     }
 
     /// This is now the live pair of its key.
     pub(crate) fn set(&mut self, live: Live) {
+        self.know(live.kv.key.len() + live.kv.value.len(), Known::Live(live));
+    }
+
+    /// There is no pair with this key.
+    pub(crate) fn miss(&mut self, key: Bytes) {
+        self.know(key.len(), Known::Missing(key));
+    }
+
+    fn know(&mut self, bytes: usize, known: Known) {
         if self.taken * 2 >= self.slots.len() && self.slots.len() < SLOTS {
             self.grow();
         }
-        let slot = self.slot(&live.kv.key);
-        let small = live.kv.key.len() + live.kv.value.len() <= PAIR_BYTES_MAX;
-        self.fill(slot, small.then_some(live));
+        self.fill(self.slot(known.key()), (bytes <= PAIR_BYTES_MAX).then_some(known));
     }
 
     /// The live pair of this key is another one, or none.
@@ -65,19 +90,19 @@ impl Hot {
         *self = Hot::default();
     }
 
-    fn fill(&mut self, slot: usize, live: Option<Live>) {
-        let (now, before) = (live.is_some(), self.slots[slot].is_some());
+    fn fill(&mut self, slot: usize, known: Option<Known>) {
+        let (now, before) = (known.is_some(), self.slots[slot].is_some());
         self.taken = self.taken + usize::from(now) - usize::from(before);
-        self.slots[slot] = live;
+        self.slots[slot] = known;
     }
 
     /// Pairs that shared a slot's lower bits still have one each.
     fn grow(&mut self) {
         let size = (self.slots.len() * 2).max(SLOTS_AT_FIRST);
         let old = std::mem::replace(&mut self.slots, (0..size).map(|_| None).collect());
-        for live in old.into_iter().flatten() {
-            let slot = self.slot(&live.kv.key);
-            self.slots[slot] = Some(live);
+        for known in old.into_iter().flatten() {
+            let slot = self.slot(known.key());
+            self.slots[slot] = Some(known);
         }
     }
 }
@@ -86,7 +111,6 @@ impl Hot {
 mod tests {
     use super::*;
     use crate::types::KeyValue;
-    use bytes::Bytes;
 
     fn live(key: &Bytes, value: Vec<u8>) -> Live {
         let kv = KeyValue { key: key.clone(), value: value.into(), ..KeyValue::default() };
@@ -102,14 +126,16 @@ mod tests {
         hot.set(live(&one, vec![1]));
         let same_slot = (1u32..).map(|n| Bytes::from(n.to_string()));
         let other = same_slot.into_iter().find(|k| hot.slot(k) == hot.slot(&one)).unwrap();
-        assert_eq!(hot.get(&one), Some(live(&one, vec![1])));
+        assert_eq!(hot.get(&one), Some(Some(live(&one, vec![1]))));
         assert_eq!(hot.get(&other), None);
         hot.set(live(&other, vec![2]));
         assert_eq!(hot.get(&one), None);
-        assert_eq!(hot.get(&other), Some(live(&other, vec![2])));
+        assert_eq!(hot.get(&other), Some(Some(live(&other, vec![2]))));
         // Too large: not the new pair, but not the old one either.
         hot.set(live(&other, vec![3; PAIR_BYTES_MAX]));
         assert_eq!(hot.get(&other), None);
+        hot.miss(one.clone());
+        assert_eq!((hot.get(&one), hot.get(&other)), (Some(None), None));
         hot.set(live(&one, vec![4]));
         hot.forget(&one);
         assert_eq!(hot.get(&one), None);

@@ -108,8 +108,8 @@ impl<S: Store> State<S> {
     }
 
     pub(crate) fn live(&self, key: &Bytes) -> Result<Option<Live>, StoreError> {
-        if let Some(live) = self.hot.get(key) {
-            return Ok(Some(live));
+        if let Some(known) = self.hot.get(key) {
+            return Ok(known);
         }
         let record = self.overlay().get(Space::Latest, key)?;
         record.map(|record| Live::decode(key.clone(), record)).transpose()

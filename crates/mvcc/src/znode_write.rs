@@ -25,6 +25,8 @@ enum Step {
 struct Play<'s, S: Store> {
     state: &'s State<S>,
     pairs: BTreeMap<Bytes, Option<KeyValue>>,
+    /// Keys that it has looked for in vain, before any of its steps.
+    missed: Vec<Bytes>,
     steps: Vec<Step>,
     session: i64,
     /// By which the session's client is known, once that was looked up.
@@ -59,6 +61,9 @@ impl<S: Store> Play<'_, S> {
             return Ok(known.clone());
         }
         let found = self.state.live(key)?.map(|live| live.kv);
+        if found.is_none() {
+            self.missed.push(key.clone());
+        }
         self.pairs.insert(key.clone(), found.clone());
         Ok(found)
     }
@@ -279,8 +284,8 @@ impl<S: Store> State<S> {
         writes: &ZnodeWrites,
     ) -> Result<Result<Vec<ZnodeDone>, (usize, ZnodeError)>, StoreError> {
         let (session, at_ms) = (writes.session, writes.at_ms);
-        let (pairs, steps) = (BTreeMap::new(), Vec::new());
-        let mut play = Play { state: &*self, pairs, steps, session, ids: None, at_ms };
+        let (pairs, missed, steps) = Default::default();
+        let mut play = Play { state: &*self, pairs, missed, steps, session, ids: None, at_ms };
         let mut done = Vec::with_capacity(ops.len());
         for (i, op) in ops.iter().enumerate() {
             match play.op(op) {
@@ -289,13 +294,17 @@ impl<S: Store> State<S> {
                 Err(Stop::Store(e)) => return Err(e),
             }
         }
-        let steps = play.steps;
-        self.write_steps(steps)?;
+        let Play { missed, steps, .. } = play;
+        // Most nodes have no ACL and no children, and each of their writes asks again.
+        missed.into_iter().for_each(|key| self.hot.miss(key));
+        // One operation writes no key twice.
+        let writing =
+            if ops.len() == 1 { Writing::default() } else { Writing::that_is_looked_at() };
+        self.write_steps(steps, writing)?;
         Ok(Ok(done))
     }
 
-    fn write_steps(&mut self, steps: Vec<Step>) -> Result<(), StoreError> {
-        let mut writing = Writing::that_is_looked_at();
+    fn write_steps(&mut self, steps: Vec<Step>, mut writing: Writing) -> Result<(), StoreError> {
         for step in steps {
             match step {
                 Step::Put(put) => drop(self.put(&put, &mut writing)?),
@@ -330,7 +339,7 @@ impl<S: Store> State<S> {
                 steps.push(put(znode_counts_key(path.as_bytes()), counts.encode()));
             }
         }
-        self.write_steps(steps)
+        self.write_steps(steps, Writing::default())
     }
 
     /// The parents of the nodes among these keys have so many children less.
