@@ -51,6 +51,7 @@ cargo xtask <command>
   compare proxies  measure the load balancer beside HAProxy and nginx; writes docs/internals/performance.md
   compare sizes [ROW...]  measure what ten times the size costs beside etcd; writes docs/internals/performance.md
   compare series   measure monitoring beside Prometheus and VictoriaMetrics; writes docs/internals/performance.md
+  compare takeover  move a million keys from etcd and back, beside etcdutl; writes docs/internals/performance.md
   compare zookeeper  measure ZooKeeper's protocol beside ZooKeeper; writes docs/internals/performance.md
   bench cores      measure the protocols' cores and others' in one process; writes docs/internals/cores.md
 ";
@@ -88,6 +89,7 @@ fn main() -> ExitCode {
         ["compare", "proxies"] => compare::proxies(&root()),
         ["compare", "series"] => compare::series(&root()),
         ["compare", "sizes", rows @ ..] => compare::sizes(&root(), rows),
+        ["compare", "takeover"] => compare::takeover(&root()),
         ["compare", "zookeeper", rest @ ..] => compare::zookeeper(&root(), rest),
         ["bench", "cores", rest @ ..] => compare::cores(&root(), rest),
         _ => {

@@ -88,6 +88,8 @@ const BALANCERS: [(&str, &str, &str); 12] = [
 ];
 /// The store of objects to compare with, a module of Go.
 pub const MINIO: &str = "github.com/minio/minio@v0.0.0-20260212201848-7aac2a2c5b7c";
+/// The etcd whose API Synod has: modules of Go.
+pub const NEWEST_ETCD: &str = "3.7.0";
 /// A compiler of `.proto` files that stands in for the protoc that the Rust
 /// client's build script calls.
 const PROTOX: &str = "0.10.0";
@@ -295,6 +297,22 @@ pub fn minio(root: &Path) -> Result<PathBuf, String> {
         crate::run_with(root, "go", &["install", MINIO], &set)?;
     }
     Ok(program)
+}
+
+/// Builds `etcd`, `etcdctl` and `etcdutl`, if they are missing; gives their folder.
+pub fn newest_etcd(root: &Path) -> Result<PathBuf, String> {
+    let dir = dir(root).join(format!("etcd-{NEWEST_ETCD}"));
+    let programs = [("etcd", "server"), ("etcdctl", "etcdctl"), ("etcdutl", "etcdutl")];
+    for (program, module) in programs.iter().filter(|(program, _)| !dir.join(program).exists()) {
+        // `go install` refuses these modules, since they replace each other by folders.
+        let module = format!("go.etcd.io/etcd/{module}/v3");
+        let wanted = format!("module peer\n\nrequire {module} v{NEWEST_ETCD}\n");
+        let written =
+            std::fs::create_dir_all(&dir).and_then(|()| std::fs::write(dir.join("go.mod"), wanted));
+        written.map_err(|e| format!("{}: {e}", dir.display()))?;
+        run(&dir, "go", &["build", "-mod=mod", "-o", program, &module])?;
+    }
+    Ok(dir)
 }
 
 /// An unpacked package's links into /etc lead into what was unpacked with it.

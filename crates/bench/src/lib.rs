@@ -43,6 +43,8 @@ enum Load {
     Range(Common),
     /// Compare, then write, one transaction a request
     Txn(Common),
+    /// Write 100 neighbouring keys a request; --keys counts these hundreds
+    Batch(Common),
     /// Write bench/N and bench-too/N at once: in two cells, if one has the prefix bench-too/
     Transfer(Common),
     /// Grant and revoke a lease, as one request
@@ -141,6 +143,9 @@ pub struct Common {
     /// Write every key once, in order, and stop
     #[arg(long)]
     pub fill: bool,
+    /// The keys are there already: do not write them before reading
+    #[arg(long)]
+    pub filled: bool,
     /// Keys of a range
     #[arg(long, default_value_t = 100)]
     pub limit: i64,
@@ -206,6 +211,7 @@ pub fn run(args: BenchArgs) -> Outcome {
             Load::Get(c) => loads::run("get", c, loads::Kind::Get).await,
             Load::Range(c) => loads::run("range", c, loads::Kind::Range).await,
             Load::Txn(c) => loads::run("txn", c, loads::Kind::Txn).await,
+            Load::Batch(c) => loads::run("batch", c, loads::Kind::Batch).await,
             Load::Transfer(c) => loads::run("transfer", c, loads::Kind::Transfer).await,
             Load::Lease(c) => loads::run("lease", c, loads::Kind::Lease).await,
             Load::Lock(c) => loads::run("lock", c, loads::Kind::Lock).await,

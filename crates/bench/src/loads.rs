@@ -24,6 +24,8 @@ pub enum Kind {
     Range,
     /// Compares and writes.
     Txn,
+    /// Writes [`BATCH`] keys in a transaction.
+    Batch,
     /// Writes two keys at once, in one or two cells.
     Transfer,
     /// Grants and revokes a lease.
@@ -34,6 +36,8 @@ pub enum Kind {
     FencedLock,
 }
 
+/// Keys of a batch.
+const BATCH: u64 = 100;
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const TXN: &str = "/etcdserverpb.KV/Txn";
@@ -80,7 +84,7 @@ async fn connect(args: &Common) -> Outcome<Vec<Conn>> {
 
 pub async fn run(name: &'static str, args: Common, kind: Kind) -> Outcome {
     let conns = connect(&args).await?;
-    if matches!(kind, Kind::Get | Kind::Range) {
+    if matches!(kind, Kind::Get | Kind::Range) && !args.filled {
         let fill = Common { fill: true, rate: 0.0, clients: 128, ..args.clone() };
         drive("fill", fill, Kind::Put, &conns).await?;
     }
@@ -231,6 +235,12 @@ async fn one(shared: &Shared, conn: &Conn, which: u64, holder: i64) -> Result<()
         }
         Kind::Txn => {
             let txn = compare_and_put(put());
+            conn.unary::<pb::TxnResponse>(TXN, frame(&txn)).await.map(drop)
+        }
+        Kind::Batch => {
+            let keys = which * BATCH..(which + 1) * BATCH;
+            let success = keys.map(|n| put_op(pb::PutRequest { key: key(n), ..put() })).collect();
+            let txn = pb::TxnRequest { success, ..Default::default() };
             conn.unary::<pb::TxnResponse>(TXN, frame(&txn)).await.map(drop)
         }
         Kind::Transfer => {

@@ -5,9 +5,10 @@ use crate::bbolt::{Bbolt, Bucket};
 use bytes::Bytes;
 use prost::Message;
 use std::collections::HashMap;
-use std::path::Path;
 use synod_etcd_proto::{authpb, mvccpb};
-use synod_mvcc::{Grant, Import, KeyRange, KeyValue, SnapshotHead, StagedPairs, User, Users};
+use synod_mvcc::{
+    Grant, Import, KEY_BYTES_MAX, KeyRange, KeyValue, SnapshotHead, StagedPairs, User, Users,
+};
 
 type Outcome<T = ()> = Result<T, String>;
 
@@ -43,45 +44,24 @@ fn place(key: &[u8]) -> Outcome<(i64, u32, bool)> {
     Ok((main as i64, sub, key.get(17) == Some(&b't')))
 }
 
+/// One of etcd's pairs, unless Synod cannot hold it.
+pub fn pair(kv: mvccpb::KeyValue) -> Outcome<KeyValue> {
+    let mvccpb::KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
+    if key.len() > KEY_BYTES_MAX {
+        let begin = crate::client::show_in_line(&key[..60]);
+        return Err(format!("a key has more than {KEY_BYTES_MAX} bytes: delete {begin}… first"));
+    }
+    Ok(KeyValue { key, create_revision, mod_revision, version, value, lease })
+}
+
 /// Hands on what a file holds; gives its head, and how many pairs.
 pub fn read(
-    path: &Path,
+    file: &Bbolt,
     mut take: impl FnMut(StagedPairs) -> Outcome,
 ) -> Outcome<(SnapshotHead, u64)> {
-    let file = Bbolt::open(path)?;
-    let history =
-        file.bucket("key")?.ok_or("this database of bbolt is not etcd's: no bucket `key`")?;
-    let mut head = head(&file)?;
-    // What is live: the last place of each key, unless that is a deletion.
-    let mut live: HashMap<Bytes, (i64, u32)> = HashMap::new();
-    file.each(&history, |at, value| {
-        let (main, sub, deleted) = place(at)?;
-        head.revision = head.revision.max(main);
-        let key = mvccpb::KeyValue::decode(value).map_err(strange("a pair"))?.key;
-        match deleted {
-            true => drop(live.remove(&key)),
-            false => drop(live.insert(key, (main, sub))),
-        }
-        Ok(())
-    })?;
-    let (mut import, mut some) = (Import::default(), StagedPairs::new());
-    file.each(&history, |at, value| {
-        let (main, sub, deleted) = place(at)?;
-        let kv = mvccpb::KeyValue::decode(value).map_err(strange("a pair"))?;
-        if deleted || live.get(&kv.key) != Some(&(main, sub)) {
-            return Ok(());
-        }
-        let kv = KeyValue {
-            key: kv.key,
-            value: kv.value,
-            create_revision: kv.create_revision,
-            mod_revision: main,
-            version: kv.version,
-            lease: kv.lease,
-        };
-        some.extend(import.pair(kv, sub));
-        if some.len() >= AT_ONCE { take(std::mem::take(&mut some)) } else { Ok(()) }
-    })?;
+    let mut import = Import::default();
+    let head = pairs(file, &mut import, &mut take)?;
+    let mut some = StagedPairs::new();
     if let Some(leases) = file.bucket("lease")? {
         file.each(&leases, |_, value| {
             let Lease { id, ttl, left } = Lease::decode(value).map_err(strange("a lease"))?;
@@ -90,8 +70,45 @@ pub fn read(
         })?;
     }
     take(some)?;
-    take(import.finish(head.revision, &users(&file)?))?;
-    Ok((head, live.len() as u64))
+    let count = import.pairs();
+    take(import.finish(head.revision, &users(file)?))?;
+    Ok((head, count))
+}
+
+/// Hands on its live pairs; gives its head.
+pub fn pairs(
+    file: &Bbolt,
+    import: &mut Import,
+    mut take: impl FnMut(StagedPairs) -> Outcome,
+) -> Outcome<SnapshotHead> {
+    let history =
+        file.bucket("key")?.ok_or("this database of bbolt is not etcd's: no bucket `key`")?;
+    let mut head = head(file)?;
+    // What is live: the last place of each key, unless that is a deletion.
+    let mut live: HashMap<Bytes, (i64, u32)> = HashMap::new();
+    file.each(&history, |at, value| {
+        let (main, sub, deleted) = place(at)?;
+        head.revision = head.revision.max(main);
+        let key = mvccpb::KeyValue::decode(value).map_err(strange("a pair"))?.key;
+        // A restore that moves the revision up leaves a record without a key.
+        match deleted || key.is_empty() {
+            true => drop(live.remove(&key)),
+            false => drop(live.insert(key, (main, sub))),
+        }
+        Ok(())
+    })?;
+    let mut some = StagedPairs::new();
+    file.each(&history, |at, value| {
+        let (main, sub, deleted) = place(at)?;
+        let kv = mvccpb::KeyValue::decode(value).map_err(strange("a pair"))?;
+        if deleted || live.get(&kv.key) != Some(&(main, sub)) {
+            return Ok(());
+        }
+        some.extend(import.pair(pair(kv)?, sub));
+        if some.len() >= AT_ONCE { take(std::mem::take(&mut some)) } else { Ok(()) }
+    })?;
+    take(some)?;
+    Ok(head)
 }
 
 /// What etcd notes about the whole.
@@ -113,7 +130,8 @@ fn head(file: &Bbolt) -> Outcome<SnapshotHead> {
     Ok(head)
 }
 
-fn users(file: &Bbolt) -> Outcome<Users> {
+/// Its users and roles. What signs their tokens is agreed on at the first start.
+pub fn users(file: &Bbolt) -> Outcome<Users> {
     let mut all = Users::default();
     let each = |name: &str, take: &mut dyn FnMut(&[u8], &[u8]) -> Outcome| -> Outcome {
         let bucket: Option<Bucket> = file.bucket(name)?;
@@ -154,10 +172,5 @@ fn users(file: &Bbolt) -> Outcome<Users> {
     })?;
     // Numbers are never given again.
     all.revision = all.revision.max(all.users.len() as u64 + 1);
-    if all.enabled {
-        let mut secret = [0; 32];
-        getrandom::fill(&mut secret).map_err(strange("the system's entropy"))?;
-        all.secret = Bytes::copy_from_slice(&secret);
-    }
     Ok(all)
 }

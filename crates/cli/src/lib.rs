@@ -14,6 +14,7 @@ mod rules;
 pub mod series;
 pub mod sim;
 pub mod snapshot;
+pub mod takeover;
 pub mod up;
 mod zookeeper;
 

@@ -6,6 +6,7 @@
 //! the revision moves up and the past counts as compacted. Files of etcd's are read, too.
 
 use crate::Outcome;
+use crate::bbolt::Bbolt;
 use crate::client::{Connect, Format, InCell};
 use crate::up::quoted;
 use clap::{Args, Subcommand};
@@ -16,6 +17,7 @@ use std::io::{BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use synod_agent::{note, words};
+use synod_client::Connection;
 use synod_consensus::Protocol;
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -73,14 +75,28 @@ enum What {
 struct RestoreArgs {
     /// The file
     file: PathBuf,
+    #[command(flatten)]
+    node: NewNode,
+    /// How far the revision moves up, so that none that clients may have seen after
+    /// the snapshot comes again
+    #[arg(long, default_value_t = synod_mvcc::REVISION_BUMP)]
+    bump_revision: i64,
+    /// How to print the answer
+    #[arg(short, long, value_enum, default_value_t = Format::Text)]
+    output: Format,
+}
+
+/// A member of a new cluster.
+#[derive(Args)]
+pub(crate) struct NewNode {
     /// The node's data directory; must not hold one yet [default: NAME.synod]
     #[arg(long)]
     data_dir: Option<PathBuf>,
     /// The node's name
     #[arg(long, default_value = "default")]
     name: String,
-    /// The members of the new cluster, NAME=URL separated by commas; restore the
-    /// same file for each of them [default: this node alone, at http://127.0.0.1:2380]
+    /// The members of the new cluster, NAME=URL separated by commas; do the
+    /// same for each of them [default: this node alone, at http://127.0.0.1:2380]
     #[arg(long)]
     initial_cluster: Option<String>,
     /// Tells apart clusters with equal addresses
@@ -89,13 +105,6 @@ struct RestoreArgs {
     /// How the new cell agrees: raft, paxos or zab; need not be what the old one ran
     #[arg(long, env = "SYNOD_PROTOCOL", default_value_t)]
     protocol: Protocol,
-    /// How far the revision moves up, so that none that clients may have seen after
-    /// the snapshot comes again
-    #[arg(long, default_value_t = synod_mvcc::REVISION_BUMP)]
-    bump_revision: i64,
-    /// How to print the answer
-    #[arg(short, long, value_enum, default_value_t = Format::Text)]
-    output: Format,
 }
 
 /// What a file was found to hold.
@@ -182,16 +191,15 @@ fn status(held: &Held, output: Format) {
     }
 }
 
-async fn save(path: &Path, cell: &InCell, connect: &Connect) -> Outcome {
-    let part = Part::beside(path)?;
-    save_to(&part, path, cell, connect).await
-}
-
 /// The file while it is not whole: nobody else's, and gone unless it becomes the real one.
-struct Part(PathBuf);
+pub(crate) struct Part(PathBuf);
 
 impl Part {
-    fn beside(path: &Path) -> Outcome<Part> {
+    pub(crate) fn path(&self) -> &Path {
+        &self.0
+    }
+
+    pub(crate) fn beside(path: &Path) -> Outcome<Part> {
         let name = path.file_name().ok_or_else(|| format!("{}: no file", path.display()))?;
         // In containers all processes may have the same number.
         let life = RandomState::new().hash_one(name);
@@ -208,12 +216,16 @@ impl Drop for Part {
     }
 }
 
-async fn save_to(Part(part): &Part, path: &Path, cell: &InCell, connect: &Connect) -> Outcome {
-    let channel = connect.open().await?;
-    let wanted = cell.around(connect, &channel, pb::SnapshotRequest {}).await?;
-    let mut client = MaintenanceClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+/// Writes a server's snapshot to what is to become `path`; gives its bytes.
+pub(crate) async fn download(
+    server: &Connection,
+    wanted: tonic::Request<pb::SnapshotRequest>,
+    part: &Part,
+    path: &Path,
+) -> Outcome<u64> {
+    let mut client = MaintenanceClient::new(server.clone()).max_decoding_message_size(usize::MAX);
     let io = |e: std::io::Error| format!("{}: {e}", path.display());
-    let mut file = File::options().write(true).open(part).map_err(io)?;
+    let mut file = File::options().write(true).open(&part.0).map_err(io)?;
     let answer = client.snapshot(wanted).await.map_err(|e| match e.code() {
         tonic::Code::PermissionDenied => {
             format!("{}: a snapshot has all keys and users, so it needs the role root", words(&e))
@@ -229,9 +241,17 @@ async fn save_to(Part(part): &Part, path: &Path, cell: &InCell, connect: &Connec
         bar.show(done, done + piece.remaining_bytes);
     }
     bar.end();
-    file.sync_all().map_err(io)?;
-    let held = read(part, |_| Ok(())).map_err(|why| named(path, &why))?;
-    std::fs::rename(part, path).map_err(io)?;
+    Ok(done)
+}
+
+async fn save(path: &Path, cell: &InCell, connect: &Connect) -> Outcome {
+    let (part, channel) = (Part::beside(path)?, connect.open().await?);
+    let wanted = cell.around(connect, &channel, pb::SnapshotRequest {}).await?;
+    let done = download(&channel, wanted, &part, path).await?;
+    let io = |e: std::io::Error| format!("{}: {e}", path.display());
+    File::open(&part.0).and_then(|file| file.sync_all()).map_err(io)?;
+    let held = read(&part.0, |_| Ok(())).map_err(|why| named(path, &why))?;
+    std::fs::rename(&part.0, path).map_err(io)?;
     let mut cells = CellsClient::new(channel);
     // Without a quorum nobody says.
     let listed = tokio::time::timeout(TOLD_WITHIN, cells.list(v1::CellListRequest {}));
@@ -270,7 +290,7 @@ fn read(path: &Path, mut take: impl FnMut(Pairs) -> Outcome) -> Outcome<Held> {
     if is_etcds(path).map_err(io)? {
         // A copy of the database itself has no hash behind it.
         let sha256 = if bytes % 512 == 32 { check_sum(path, bytes)?.1 } else { String::new() };
-        let (head, keys) = crate::etcd_snapshot::read(path, take)?;
+        let (head, keys) = crate::etcd_snapshot::read(&Bbolt::open(path)?, take)?;
         return Ok(Held { head, keys, bytes, sha256 });
     }
     if bytes < 512 + 32 || bytes % 512 != 32 {
@@ -292,6 +312,16 @@ fn read(path: &Path, mut take: impl FnMut(Pairs) -> Outcome) -> Outcome<Held> {
     }
     let head = reader.finish().map_err(|e| bad(&e.to_string()))?;
     Ok(Held { head, keys, bytes, sha256 })
+}
+
+/// Opens what an etcd has sent, if it is whole.
+pub(crate) fn open_etcds(path: &Path) -> Outcome<Bbolt> {
+    let bytes = std::fs::metadata(path).map_err(|e| e.to_string())?.len();
+    if bytes % 512 != 32 {
+        return Err(bad("it ends early"));
+    }
+    check_sum(path, bytes)?;
+    Bbolt::open(path)
 }
 
 /// Whether it is a file of bbolt, etcd's database. The first of its pages that describe
@@ -332,44 +362,69 @@ fn check_sum(path: &Path, bytes: u64) -> Outcome<(u64, String)> {
 
 fn restore(args: &RestoreArgs) -> Outcome {
     let wrong = |why: String| named(&args.file, &why);
-    read(&args.file, |_| Ok(())).map_err(wrong)?;
-    // What is not given is as `synod server` has it.
-    let mut settings = Settings { name: args.name.clone(), ..Settings::default() };
-    settings.data_dir = args.data_dir.clone().unwrap_or_default();
-    settings.initial_cluster = args.initial_cluster.clone().unwrap_or_default();
-    settings.complete();
-    let Settings { name, data_dir, initial_cluster: cluster, .. } = &settings;
-    let (members, token) = (synod_server::settings::members(cluster)?, &args.initial_cluster_token);
-    let mut target = RestoreTarget::create(data_dir, name, &members, token, args.protocol)
-        .map_err(|e| e.to_string())?;
+    // Nothing is made for a file that is none. What else is wrong shows before the directory counts.
+    if !is_etcds(&args.file).map_err(|e| wrong(e.to_string()))? {
+        read(&args.file, |_| Ok(())).map_err(wrong)?;
+    }
+    let mut target = args.node.begin()?;
     let held = read(&args.file, |pairs| target.put(pairs).map_err(|e| e.to_string()));
-    let held = held.map_err(wrong)?;
-    let (revision, cells) = target.finish(args.bump_revision).map_err(|e| e.to_string())?;
-    for (cell, prefix) in cells {
-        let prefix = crate::client::show_in_line(&prefix);
-        note(&format!(
-            "cell {cell} with the keys below {prefix} is not in this snapshot: make it anew"
-        ));
+    args.node.finish(target, args.bump_revision, held.map_err(wrong)?.keys, args.output)
+}
+
+impl NewNode {
+    /// What is not given is as `synod server` has it.
+    fn settings(&self) -> Settings {
+        let mut settings = Settings { name: self.name.clone(), ..Settings::default() };
+        settings.data_dir = self.data_dir.clone().unwrap_or_default();
+        settings.initial_cluster = self.initial_cluster.clone().unwrap_or_default();
+        settings.complete();
+        settings
     }
-    let dir = data_dir.display();
-    match args.output {
-        Format::Json => println!(
-            "{}",
-            serde_json::json!({
-                "data_dir": dir.to_string(),
-                "name": name,
-                "initial_cluster": cluster,
-                "revision": revision,
-                "keys": held.keys,
-            })
-        ),
-        Format::Text => println!(
-            "restored into {dir} at revision {revision}; start it with --data-dir {} --name {} \
+
+    /// Begins its data directory.
+    pub(crate) fn begin(&self) -> Outcome<RestoreTarget> {
+        let Settings { name, data_dir, initial_cluster, .. } = &self.settings();
+        let members = synod_server::settings::members(initial_cluster)?;
+        RestoreTarget::create(data_dir, name, &members, &self.initial_cluster_token, self.protocol)
+            .map_err(|e| e.to_string())
+    }
+
+    /// Completes that, and says how the node is started.
+    pub(crate) fn finish(
+        &self,
+        target: RestoreTarget,
+        bump: i64,
+        keys: u64,
+        output: Format,
+    ) -> Outcome {
+        let Settings { name, data_dir, initial_cluster: cluster, .. } = &self.settings();
+        let (revision, cells) = target.finish(bump).map_err(|e| e.to_string())?;
+        for (cell, prefix) in cells {
+            let prefix = crate::client::show_in_line(&prefix);
+            note(&format!(
+                "cell {cell} with the keys below {prefix} is not in this snapshot: make it anew"
+            ));
+        }
+        let dir = data_dir.display();
+        match output {
+            Format::Json => println!(
+                "{}",
+                serde_json::json!({
+                    "data_dir": dir.to_string(),
+                    "name": name,
+                    "initial_cluster": cluster,
+                    "revision": revision,
+                    "keys": keys,
+                })
+            ),
+            Format::Text => println!(
+                "restored into {dir} at revision {revision}; start it with --data-dir {} --name {} \
              --initial-cluster {}",
-            quoted(&dir.to_string()),
-            quoted(name),
-            quoted(cluster)
-        ),
+                quoted(&dir.to_string()),
+                quoted(name),
+                quoted(cluster)
+            ),
+        }
+        Ok(())
     }
-    Ok(())
 }

@@ -24,6 +24,7 @@ pub type Connection = InterceptedService<Channel, Credentials>;
 pub struct Access {
     tls: Option<CallerTls>,
     credentials: Credentials,
+    user: Option<(String, String)>,
     inside: Option<Arc<dyn Fn() -> DuplexStream + Send + Sync>>,
 }
 
@@ -103,7 +104,13 @@ impl Access {
     /// Asks as this user.
     pub fn with_user(self, name: &str, password: &str) -> Access {
         let value = header(&basic(&format!("{name}:{password}")));
-        Access { credentials: Credentials(Some(Arc::new(move || value.clone()))), ..self }
+        let user = Some((name.to_owned(), password.to_owned()));
+        Access { credentials: Credentials(Some(Arc::new(move || value.clone()))), user, ..self }
+    }
+
+    /// That user's name and password, for a server that wants them traded for a token, as etcd does.
+    pub fn user(&self) -> Option<&(String, String)> {
+        self.user.as_ref()
     }
 
     /// Asks with a token that is made for each request; `None`: nobody has to say who asks.

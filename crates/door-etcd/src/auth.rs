@@ -69,7 +69,7 @@ macro_rules! changes {
             ) -> Result<Response<pb::AuthStatusResponse>, Status> {
                 let users = self.handle().published().users().clone();
                 let (header, enabled) = (Some(self.header_now()), users.enabled);
-                let auth_revision = users.revision;
+                let auth_revision = users.revision_for_tokens();
                 Ok(Response::new(pb::AuthStatusResponse { header, enabled, auth_revision }))
             }
 

@@ -7,7 +7,7 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 use synod_etcd_proto::{authpb, mvccpb};
 use synod_host::HostView;
-use synod_mvcc::{Grant, KeyValue, Published, ROOT, Users, Write};
+use synod_mvcc::{Grant, KeyRange, KeyValue, Published, ROOT, RangeRequest, Users, Write};
 use synod_services::Result;
 
 /// Bytes of one piece.
@@ -59,6 +59,33 @@ fn pair(write: Write) -> (Vec<u8>, Vec<u8>) {
         }
     };
     (key, record.encode_to_vec())
+}
+
+/// The hash that an etcd with the same history has at a revision: over the writes behind the last compaction,
+/// and those before it that still count then. It takes long: call it on a thread for it.
+pub fn hash(state: &Published<HostView>, revision: i64) -> Result<u32> {
+    let at = |key| {
+        let range = KeyRange { key, ..KeyRange::default() };
+        state.range(&RangeRequest { range, revision, ..RangeRequest::default() })
+    };
+    // Refuses a revision that is compacted, or still to come.
+    at("\0".into())??;
+    let mut sum = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
+    sum.update(b"key");
+    state.each_write(|write| -> Result<()> {
+        let written = write.kv.mod_revision;
+        let counts = match written > state.compacted() {
+            true => written <= revision,
+            false => !write.deleted && at(write.kv.key.clone())??.kvs.first() == Some(&write.kv),
+        };
+        if counts {
+            let (key, value) = pair(write);
+            sum.update(&key);
+            sum.update(&value);
+        }
+        Ok(())
+    })?;
+    Ok(sum.finalize() as u32)
 }
 
 fn role(name: &str, grants: &[Grant]) -> (Vec<u8>, Vec<u8>) {

@@ -128,7 +128,8 @@ impl Maintenance for Etcd {
     ) -> Result<Response<pb::StatusResponse>, Status> {
         let handle = self.handle();
         let (status, published) = (handle.status(), handle.published());
-        let in_use = published.logical_size();
+        // JSON leaves a 0 out, and scripts divide by it.
+        let in_use = published.logical_size().max(1);
         let mut errors = self.alarm_words();
         if handle.leader().is_none() {
             errors.push("etcdserver: no leader".into());
@@ -176,17 +177,13 @@ impl Maintenance for Etcd {
         let revision = request.into_inner().revision;
         let published = self.handle().published();
         let header = self.header(published.revision(), self.handle().term());
-        let at = if revision == 0 { published.revision() } else { revision };
-        let hash = tokio::task::spawn_blocking(move || published.hash_kv(at)).await;
-        let hash = hash.map_err(|_| error::stopped())?.map_err(error::of)?;
-        let hash = hash.map_err(error::of)?;
-        Ok(Response::new(pb::HashKvResponse {
-            header: Some(header),
-            hash: hash.hash,
-            // etcd's word for "never".
-            compact_revision: if hash.compact_revision == 0 { -1 } else { hash.compact_revision },
-            hash_revision: hash.hash_revision,
-        }))
+        let hash_revision = if revision <= 0 { published.revision() } else { revision };
+        // etcd's word for "never".
+        let compact_revision = Some(published.compacted()).filter(|at| *at > 0).unwrap_or(-1);
+        let hash = self.keyspace().beside(move || backup::hash(&published, hash_revision)).await;
+        let hash = hash.and_then(|hash| hash).map_err(error::of)?;
+        let header = Some(header);
+        Ok(Response::new(pb::HashKvResponse { header, hash, compact_revision, hash_revision }))
     }
 
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;

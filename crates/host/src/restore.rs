@@ -7,8 +7,8 @@ use bytes::Bytes;
 use std::path::{Path, PathBuf};
 use synod_base::NodeId;
 use synod_consensus::Protocol;
-use synod_mvcc::{MemberInfo, Space, State, StateLimits, Store};
-use synod_store::{DiskOptions, DiskStore};
+use synod_mvcc::{Batch, MemberInfo, Space, State, StateLimits, Store, StoreError};
+use synod_store::{DiskOptions, DiskStore, DiskView};
 
 /// Whether a restore into this directory was not finished: its last step is to write whose it is.
 pub(crate) fn is_half_restored(dir: &Path) -> bool {
@@ -19,8 +19,12 @@ pub(crate) fn is_half_restored(dir: &Path) -> bool {
 pub struct RestoreTarget {
     dir: PathBuf,
     store: DiskStore,
-    identity: Identity,
-    members: Vec<MemberInfo>,
+    /// Whether pairs still go to the staging area, where nobody can read them.
+    is_staging: bool,
+    name: String,
+    initial_cluster: Vec<(String, String)>,
+    token: String,
+    protocol: Protocol,
 }
 
 fn fail<E: std::fmt::Display>(what: &str) -> impl FnOnce(E) -> StartError {
@@ -45,37 +49,71 @@ impl RestoreTarget {
             std::fs::remove_dir_all(dir.join("state"))
                 .map_err(fail("cannot remove what an earlier restore left"))?;
         }
-        let first = first_members(initial_cluster, token);
-        let identity = Identity::first(name, &first, token, protocol)?;
+        Identity::first(name, &first_members(initial_cluster, token), token, protocol)?;
+        std::fs::create_dir_all(dir).map_err(fail("cannot make the data directory"))?;
+        let mut store = DiskStore::open(dir.join("state"), DiskOptions::default())
+            .map_err(fail("cannot make the state"))?;
+        store.stage_begin().map_err(fail("cannot fill the state"))?;
+        let (dir, name, token) = (dir.to_owned(), name.to_owned(), token.to_owned());
+        let initial_cluster = initial_cluster.to_vec();
+        Ok(RestoreTarget { dir, store, is_staging: true, name, initial_cluster, token, protocol })
+    }
+
+    /// The data directory.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Adds what a snapshot holds, piece by piece.
+    pub fn put(&mut self, pairs: Vec<(Space, Bytes, Bytes)>) -> Result<(), StartError> {
+        if self.is_staging {
+            return self.store.stage_put(pairs).map_err(fail("cannot fill the state"));
+        }
+        let ops = pairs.into_iter().map(|(space, key, value)| (space, key, Some(value))).collect();
+        self.change(|_| Ok(Batch { ops }))
+    }
+
+    /// Changes what it holds so far.
+    pub fn change(
+        &mut self,
+        change: impl FnOnce(&DiskView) -> Result<Batch, StoreError>,
+    ) -> Result<(), StartError> {
+        self.end_staging()?;
+        let batch = change(&self.store.view()).map_err(fail("cannot read the state"))?;
+        self.store.commit(batch).map_err(fail("cannot fill the state"))
+    }
+
+    fn end_staging(&mut self) -> Result<(), StartError> {
+        match std::mem::take(&mut self.is_staging) {
+            true => self.store.stage_swap().map_err(fail("cannot complete the state")),
+            false => Ok(()),
+        }
+    }
+
+    /// It makes a cluster only with those who have the same mark.
+    pub fn tell_apart(&mut self, mark: u64) {
+        self.token = format!("{}-{mark:016x}", self.token);
+    }
+
+    /// Completes it; gives the revision that the new cluster begins with, and names and prefixes
+    /// of the cells that the snapshot does not hold.
+    pub fn finish(mut self, bump: i64) -> Result<(i64, Vec<(String, Bytes)>), StartError> {
+        self.end_staging()?;
+        let first = first_members(&self.initial_cluster, &self.token);
+        let identity = Identity::first(&self.name, &first, &self.token, self.protocol)?;
         let members = first.into_iter().map(|(id, (name, peer_urls))| MemberInfo {
             id: NodeId(id),
             name,
             peer_urls,
             client_urls: Vec::new(),
         });
-        std::fs::create_dir_all(dir).map_err(fail("cannot make the data directory"))?;
-        let mut store = DiskStore::open(dir.join("state"), DiskOptions::default())
-            .map_err(fail("cannot make the state"))?;
-        store.stage_begin().map_err(fail("cannot fill the state"))?;
-        Ok(RestoreTarget { dir: dir.to_owned(), store, identity, members: members.collect() })
-    }
-
-    /// Adds what a snapshot holds, piece by piece.
-    pub fn put(&mut self, pairs: Vec<(Space, Bytes, Bytes)>) -> Result<(), StartError> {
-        self.store.stage_put(pairs).map_err(fail("cannot fill the state"))
-    }
-
-    /// Completes it; gives the revision that the new cluster begins with, and names and prefixes
-    /// of the cells that the snapshot does not hold.
-    pub fn finish(mut self, bump: i64) -> Result<(i64, Vec<(String, Bytes)>), StartError> {
-        self.store.stage_swap().map_err(fail("cannot complete the state"))?;
         let mut state = State::open(self.store, StateLimits::default())
             .map_err(fail("cannot read the state"))?;
-        let cells = state.rebase(bump, 1, 1, self.members);
+        let cells = state.rebase(bump, 1, 1, members);
         state.commit().map_err(fail("cannot write the state"))?;
         state.store_mut().sync().map_err(fail("cannot sync the state"))?;
         // Last: without it the directory does not count as a node's.
-        let json = serde_json::to_vec_pretty(&self.identity).map_err(fail("member.json"))?;
+        let json = serde_json::to_vec_pretty(&identity).map_err(fail("member.json"))?;
         write_atomically(&self.dir.join("member.json"), &json)
             .map_err(fail("cannot write member.json"))?;
         sync_dir(&self.dir).map_err(fail("cannot sync the data directory"))?;

@@ -9,14 +9,16 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use std::convert::Infallible;
 use std::io::{self, Cursor};
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use synod_coord::Who;
-use synod_net::{PeerCertificate, Stream, Tls};
+use synod_net::{HANDSHAKE, PeerCertificate, Stream, Tls};
 use tokio::io::{AsyncReadExt, DuplexStream};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::task::JoinHandle;
 
 /// A connection that has not sent a whole head of a request for so long is closed, also when
@@ -59,6 +61,9 @@ const HTTP2: [u8; 4] = *b"PRI ";
 /// What a connection within the process holds that nobody has read yet.
 const INSIDE_BYTES: usize = 256 << 10;
 
+/// Where somebody is taken to be who comes by no network.
+const HERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+
 /// Where a front listens.
 #[derive(Clone, Debug)]
 pub struct Listen {
@@ -97,8 +102,8 @@ impl Inside {
     pub fn connect(&self) -> DuplexStream {
         let (own, other) = tokio::io::duplex(INSIDE_BYTES);
         let front = self.0.clone();
-        let address = SocketAddr::from(([127, 0, 0, 1], 0));
-        let caller = Caller { address, certificate: None, encrypted: false, who: Who::Member };
+        let caller =
+            Caller { address: HERE, certificate: None, encrypted: false, who: Who::Member };
         let service = service_fn(move |request| {
             let (front, caller) = (front.clone(), caller.clone());
             async move { Ok::<_, Infallible>(front.answer(Serves::All, request, caller).await) }
@@ -131,6 +136,29 @@ impl Serving {
     /// See [`Inside`].
     pub fn inside(&self) -> Inside {
         Inside(self.front.clone())
+    }
+
+    /// Serves all APIs at a socket that is a file, too. One that an earlier run has left is replaced.
+    pub fn serve_file(&mut self, path: &Path, streams: u32) -> io::Result<()> {
+        let is_socket = path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket());
+        if is_socket && std::os::unix::net::UnixStream::connect(path).is_err() {
+            std::fs::remove_file(path)?;
+        }
+        let (socket, front) = (UnixListener::bind(path)?, self.front.clone());
+        let listener =
+            Listener { front, tls: None, is_also_plain: false, streams, serves: Serves::All };
+        self.spawn(accept(Socket::File(socket), listener));
+        Ok(())
+    }
+
+    fn spawn(&mut self, accepting: impl Future<Output = ()> + Send + 'static) {
+        let left = self.counts.left();
+        self.tasks.push(tokio::spawn(async move {
+            tokio::select! {
+                () = accepting => {}
+                () = left => {}
+            }
+        }));
     }
 
     /// Accepts no more connections.
@@ -168,7 +196,17 @@ impl Front {
         let front = Arc::new(self);
         let (counts, own) = (front.counts.clone(), front.clone());
         let mut serving = Serving { tasks: Vec::new(), counts, front: own, addresses: Vec::new() };
-        for Listen { address, tls, setting, serves } in addresses {
+        for listen @ Listen { address, tls, setting, serves } in addresses {
+            // An address that is named with TLS and without is listened on once, and takes both.
+            let is_twin = |other: &Listen| {
+                let is_same = (other.address, other.serves) == (listen.address, listen.serves);
+                is_same && address.port() != 0 && other.tls.is_some() != tls.is_some()
+            };
+            let is_also_plain = addresses.iter().any(is_twin);
+            if is_also_plain && tls.is_none() {
+                serving.addresses.push(*address);
+                continue;
+            }
             let listener = TcpListener::bind(address).await.map_err(|e| {
                 let hint = match e.kind() {
                     io::ErrorKind::AddrInUse => {
@@ -186,14 +224,8 @@ impl Front {
                 front.counts.shows(tls);
             }
             let (front, tls, streams) = (front.clone(), tls.clone(), limits.streams);
-            let left = front.counts.left();
-            let settings = Listener { front, tls, streams, serves: *serves };
-            serving.tasks.push(tokio::spawn(async move {
-                tokio::select! {
-                    () = accept(listener, settings) => {}
-                    () = left => {}
-                }
-            }));
+            let settings = Listener { front, tls, is_also_plain, streams, serves: *serves };
+            serving.spawn(accept(Socket::Port(listener), settings));
         }
         Ok(serving)
     }
@@ -204,11 +236,32 @@ impl Front {
 struct Listener {
     front: Arc<Front>,
     tls: Option<Arc<Tls>>,
+    is_also_plain: bool,
     streams: u32,
     serves: Serves,
 }
 
-async fn accept(socket: TcpListener, listener: Listener) {
+/// Where connections come from.
+enum Socket {
+    Port(TcpListener),
+    File(UnixListener),
+}
+
+impl Socket {
+    async fn accept(&self) -> io::Result<(Stream, SocketAddr)> {
+        let (stream, address) = match self {
+            Socket::Port(socket) => socket.accept().await?,
+            Socket::File(socket) => return Ok((Stream::Local(socket.accept().await?.0), HERE)),
+        };
+        let _ = stream.set_nodelay(true);
+        // Whoever vanished without a word is noticed, whatever the protocol.
+        let keepalive = socket2::TcpKeepalive::new().with_time(KEEPALIVE_EVERY);
+        let _ = socket2::SockRef::from(&stream).set_tcp_keepalive(&keepalive);
+        Ok((Stream::Plain(stream), address))
+    }
+}
+
+async fn accept(socket: Socket, listener: Listener) {
     let mut told: Option<tokio::time::Instant> = None;
     loop {
         let (stream, address) = match socket.accept().await {
@@ -239,24 +292,14 @@ async fn accept(socket: TcpListener, listener: Listener) {
 
 /// A connection whose client has begun to speak: whether that is HTTP/2, and what certificate it has shown.
 async fn begun(
-    stream: TcpStream,
+    stream: Stream,
     address: SocketAddr,
     open: Open,
-    tls: &Option<Arc<Tls>>,
+    listener: &mut Listener,
 ) -> Option<(Begun<Metered<Stream>>, bool, PeerCertificate)> {
-    match tokio::time::timeout(HEAD_WITHIN, stream.peek(&mut [0])).await {
-        Ok(Ok(1..)) => {}
-        _ => return None,
-    }
-    let (stream, shown) = match tls {
-        None => (Stream::Plain(stream), PeerCertificate::default()),
-        Some(tls) => match tls.accept(stream).await {
-            Ok(accepted) => accepted,
-            Err(e) => {
-                tracing::debug!(%address, error = %e, "a client's handshake failed");
-                return None;
-            }
-        },
+    let (stream, shown) = match stream {
+        Stream::Plain(stream) => secured(stream, address, listener).await?,
+        local => (local, PeerCertificate::default()),
     };
     let metered = Metered { stream, open, stuck: None };
     match tokio::time::timeout(HEAD_WITHIN, begin(metered)).await {
@@ -265,22 +308,37 @@ async fn begun(
     }
 }
 
-async fn connection(stream: TcpStream, address: SocketAddr, open: Open, listener: Listener) {
-    let _ = stream.set_nodelay(true);
-    // Whoever vanished without a word is noticed, whatever the protocol.
-    let keepalive = socket2::TcpKeepalive::new().with_time(KEEPALIVE_EVERY);
-    let _ = socket2::SockRef::from(&stream).set_tcp_keepalive(&keepalive);
+/// Shakes hands if the listener wants that. One that takes both forgets its TLS for a client without.
+async fn secured(
+    stream: TcpStream,
+    address: SocketAddr,
+    listener: &mut Listener,
+) -> Option<(Stream, PeerCertificate)> {
+    let mut first = [0];
+    let Ok(Ok(1..)) = tokio::time::timeout(HEAD_WITHIN, stream.peek(&mut first)).await else {
+        return None;
+    };
+    listener.tls.take_if(|_| listener.is_also_plain && first != [HANDSHAKE]);
+    let Some(tls) = &listener.tls else {
+        return Some((Stream::Plain(stream), PeerCertificate::default()));
+    };
+    let failed =
+        |e: &io::Error| tracing::debug!(%address, error = %e, "a client's handshake failed");
+    tls.accept(stream).await.inspect_err(failed).ok()
+}
+
+async fn connection(stream: Stream, address: SocketAddr, open: Open, mut listener: Listener) {
     let counts = listener.front.counts.clone();
     let too_late = async {
         counts.left().await;
         tokio::time::sleep(BEGUN_WITHIN).await;
     };
     let begun = tokio::select! {
-        begun = begun(stream, address, open, &listener.tls) => begun,
+        begun = begun(stream, address, open, &mut listener) => begun,
         () = too_late => None,
     };
     let Some((metered, http2, shown)) = begun else { return };
-    let Listener { front, streams, tls, serves } = listener;
+    let Listener { front, streams, tls, serves, .. } = listener;
     let (certificate, encrypted) = (shown.name.clone(), tls.is_some());
     let caller = Caller { address, certificate, encrypted, who: Who::Nobody };
     let service = service_fn(move |request| {

@@ -2,21 +2,23 @@
 //! revisions and versions, its leases and its users. What was before counts as compacted.
 
 use crate::meta::{self, Meta};
-use crate::records::{self, LeaseTimes, Past};
+use crate::records::{self, LeaseTimes, Live, Past};
 use crate::snapshot::StagedPairs;
-use crate::store::Space;
+use crate::store::{Batch, Read, Space, StoreError};
 use crate::types::KeyValue;
 use crate::users::Users;
 
 /// See the file's header. Pairs and leases may come in any order, each once.
 #[derive(Default)]
 pub struct Import {
+    pairs: u64,
     bytes: u64,
 }
 
 impl Import {
     /// A live pair; `sub` tells apart the writes of one revision.
     pub fn pair(&mut self, kv: KeyValue, sub: u32) -> StagedPairs {
+        self.pairs += 1;
         self.bytes += records::cost(&kv.key, &kv.value);
         let lease = kv.lease;
         let past = Past { deleted: false, kv, sub, prev: None, garbage: 0 }.store();
@@ -26,6 +28,36 @@ impl Import {
         let live = past.live.map(|live| (Space::Latest, key, live));
         let event = (Space::History, past.place, past.event);
         live.into_iter().chain([event]).chain(bound).collect()
+    }
+
+    /// A later write or deletion, over what was given so far. Nothing stays of the pair before it.
+    pub fn change(
+        &mut self,
+        given: &impl Read,
+        kv: KeyValue,
+        sub: u32,
+        is_deleted: bool,
+    ) -> Result<Batch, StoreError> {
+        let mut batch = Batch::default();
+        if let Some(record) = given.get(Space::Latest, &kv.key)? {
+            let old = Live::decode(kv.key.clone(), record)?;
+            self.pairs -= 1;
+            self.bytes -= records::cost(&kv.key, &old.kv.value);
+            batch.remove(Space::History, records::place_key(old.place()));
+            if old.kv.lease != 0 && (is_deleted || old.kv.lease != kv.lease) {
+                batch.remove(Space::LeaseKeys, records::lease_key_of(old.kv.lease, &kv.key));
+            }
+        }
+        match is_deleted {
+            true => batch.remove(Space::Latest, kv.key),
+            false => self.pair(kv, sub).into_iter().for_each(|(to, k, v)| batch.put(to, k, v)),
+        }
+        Ok(batch)
+    }
+
+    /// How many pairs live.
+    pub fn pairs(&self) -> u64 {
+        self.pairs
     }
 
     /// A lease that was granted for `ttl` seconds and has `left` of them.
@@ -56,6 +88,28 @@ mod tests {
     use crate::{
         Command, KeyRange, MemStore, Outcome, PutRequest, RangeRequest, State, StateLimits, Store,
     };
+
+    #[test]
+    fn changes_leave_what_a_later_import_has() {
+        let kv = |key: &'static str, mod_revision, lease| {
+            let value = format!("{mod_revision:0width$}", width = mod_revision as usize).into();
+            KeyValue { key: key.into(), value, mod_revision, lease, ..KeyValue::default() }
+        };
+        let made = |writes: &[(KeyValue, bool)]| {
+            let (mut import, mut store) = (Import::default(), MemStore::default());
+            for (kv, is_deleted) in writes {
+                let batch = import.change(&store.view(), kv.clone(), 0, *is_deleted);
+                store.commit(batch.expect("it is read")).expect("written");
+            }
+            let view = store.view();
+            let all =
+                Space::ALL.map(|space| view.scan(space, b"", None, false).collect::<Vec<_>>());
+            (all, import.pairs(), import.finish(9, &Users::default()))
+        };
+        let last = [(kv("a", 6, 8), false), (kv("c", 7, 7), false)];
+        let before = [(kv("a", 2, 7), false), (kv("b", 3, 7), false), (kv("c", 4, 7), false)];
+        assert_eq!(made(&[&before[..], &[(kv("b", 5, 0), true)], &last].concat()), made(&last));
+    }
 
     #[test]
     fn an_imported_state_goes_on() {

@@ -196,6 +196,12 @@ impl Users {
         self.revision > Users::default().revision
     }
 
+    /// The revision that a token has to name which is made now. As in etcd, it is the same before
+    /// access is checked and after.
+    pub fn revision_for_tokens(&self) -> u64 {
+        self.revision + u64::from(!self.enabled && self.is_root(ROOT))
+    }
+
     /// Whether a user has the role `root`.
     pub fn is_root(&self, user: &str) -> bool {
         self.users.get(user).is_some_and(|user| user.roles.contains(ROOT))

@@ -33,5 +33,5 @@ pub use provider::provider;
 pub use rate::Rate;
 pub use signing::Signer;
 pub use stream::Stream;
-pub use tls::{HANDSHAKE_WITHIN, Tls, expires};
+pub use tls::{HANDSHAKE, HANDSHAKE_WITHIN, Tls, expires};
 pub use verify::servers;

@@ -14,6 +14,8 @@ pub struct TlsOptions {
     pub cert: PathBuf,
     /// The key to it.
     pub key: PathBuf,
+    /// What it shows when it dials, and the key to that; `None`: the same.
+    pub dialling: Option<(PathBuf, PathBuf)>,
     /// Whose certificates are believed; empty: nobody's, and none is asked for.
     pub ca: PathBuf,
     /// Certificates that are believed no more: a revocation list, in DER too; empty: none.

@@ -5,12 +5,14 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 
 /// See the file's header. What is written is sent at the latest by a flush.
 pub enum Stream {
     /// As it comes.
     Plain(TcpStream),
+    /// As it comes, by a socket that is a file.
+    Local(UnixStream),
     /// Encrypted; who dialled is on the other end.
     Accepted(Box<tokio_rustls::server::TlsStream<TcpStream>>),
     /// Encrypted; dialled from here.
@@ -22,6 +24,7 @@ impl Stream {
     pub fn ends(&self) -> Option<(SocketAddr, SocketAddr)> {
         let stream = match self {
             Stream::Plain(stream) => stream,
+            Stream::Local(_) => return None,
             Stream::Accepted(stream) => stream.get_ref().0,
             Stream::Dialled(stream) => stream.get_ref().0,
         };
@@ -31,7 +34,7 @@ impl Stream {
     /// What both sides have agreed to speak above, if they did.
     pub fn protocol(&self) -> Option<&[u8]> {
         match self {
-            Stream::Plain(_) => None,
+            Stream::Plain(_) | Stream::Local(_) => None,
             Stream::Accepted(stream) => stream.get_ref().1.alpn_protocol(),
             Stream::Dialled(stream) => stream.get_ref().1.alpn_protocol(),
         }
@@ -42,6 +45,10 @@ macro_rules! each {
     ($self:ident, $stream:ident => $do:expr) => {
         match $self.get_mut() {
             Stream::Plain(stream) => {
+                let $stream = Pin::new(stream);
+                $do
+            }
+            Stream::Local(stream) => {
                 let $stream = Pin::new(stream);
                 $do
             }
@@ -85,7 +92,7 @@ impl AsyncWrite for Stream {
     }
 
     fn is_write_vectored(&self) -> bool {
-        matches!(self, Stream::Plain(_))
+        matches!(self, Stream::Plain(_) | Stream::Local(_))
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -26,7 +26,7 @@ pub const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
 /// What a handshake begins with.
-const HANDSHAKE: u8 = 0x16;
+pub const HANDSHAKE: u8 = 0x16;
 
 #[derive(Clone)]
 struct Loaded {
@@ -283,18 +283,31 @@ fn contents(options: &TlsOptions) -> Result<Vec<Vec<u8>>, String> {
         true => Ok(Vec::new()),
         false => crate::pem::read(path),
     };
-    [cert, key, ca, crl].into_iter().map(read).collect()
+    let (own_cert, own_key) = options.dialling.as_ref().map_or((cert, key), |(c, k)| (c, k));
+    [cert, key, own_cert, own_key, ca, crl].into_iter().map(read).collect()
 }
 
 fn load(options: &TlsOptions, contents: Vec<Vec<u8>>) -> Result<Loaded, String> {
     let TlsOptions { cert: cert_file, key: key_file, ca: ca_file, crl: crl_file, .. } = options;
-    let [cert, key, ca, crl] = &contents[..] else {
+    let [cert, key, dialling_cert, dialling_key, ca, crl] = &contents[..] else {
         return Err("TLS needs a certificate and the key to it".into());
     };
     let named =
         |path: &Path, pem: &[u8]| certificates(pem).map_err(|e| format!("{}: {e}", path.display()));
-    let chain = named(cert_file, cert)?;
-    let secret = crate::pem::secret(key).map_err(|e| format!("{}: {e}", key_file.display()))?;
+    let shown = |(cert_file, key_file): (&PathBuf, &PathBuf), cert: &[u8], key: &[u8]| {
+        let chain = named(cert_file, cert)?;
+        let secret = crate::pem::secret(key).map_err(|e| format!("{}: {e}", key_file.display()))?;
+        let expires = expiry(&chain);
+        let fitted = crate::pem::fitted(chain, &secret).map_err(|e| {
+            let why = crate::pem::misfit(&e);
+            format!("{} and {} do not fit: {why}", cert_file.display(), key_file.display())
+        })?;
+        Ok::<_, String>((fitted, expires))
+    };
+    let (own, expires) = shown((cert_file, key_file), cert, key)?;
+    let files = options.dialling.as_ref().map_or((cert_file, key_file), |(cert, key)| (cert, key));
+    let (dialling, dialling_expires) = shown(files, dialling_cert, dialling_key)?;
+    let expires = expires.min(dialling_expires);
     let roots = match ca_file.as_os_str().is_empty() {
         true => Vec::new(),
         false => named(ca_file, ca)?,
@@ -303,10 +316,6 @@ fn load(options: &TlsOptions, contents: Vec<Vec<u8>>) -> Result<Loaded, String> 
     let revoked = match crl_file.as_os_str().is_empty() {
         true => BTreeSet::new(),
         false => revoked(crl_file, crl)?,
-    };
-    let pair = |e: rustls::Error| {
-        let why = crate::pem::misfit(&e);
-        format!("{} and {} do not fit: {why}", cert_file.display(), key_file.display())
     };
     let Chosen { provider, versions } = options.strength.choose()?;
     let server = ServerConfig::builder_with_provider(provider.clone())
@@ -319,9 +328,7 @@ fn load(options: &TlsOptions, contents: Vec<Vec<u8>>) -> Result<Loaded, String> 
             server.with_client_cert_verifier(clients)
         }
     };
-    let expires = expiry(&chain);
-    let own = crate::pem::fitted(chain, &secret).map_err(pair)?;
-    let mut server = server.with_cert_resolver(own.clone());
+    let mut server = server.with_cert_resolver(own);
     server.alpn_protocols = options.protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
     server.send_tls13_tickets = 0;
     server.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
@@ -336,7 +343,7 @@ fn load(options: &TlsOptions, contents: Vec<Vec<u8>>) -> Result<Loaded, String> 
             client.dangerous().with_custom_certificate_verifier(servers)
         }
     };
-    let client = client.with_client_cert_resolver(own);
+    let client = client.with_client_cert_resolver(dialling);
     Ok(Loaded {
         contents: contents.into(),
         server: Arc::new(server),

@@ -2,7 +2,7 @@
 //! open addresses and the manual's table come from here.
 
 use crate::Outcome;
-use crate::places::{addresses, urls};
+use crate::places::{addresses, socket_file, urls};
 use crate::settings::Settings;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -137,6 +137,10 @@ pub fn tell(settings: &Settings, listening: &[Listen], are_users: bool) {
         };
         told(listen.setting, &listen.address.to_string(), whom.words());
     }
+    for file in settings.socket_files() {
+        let whom = if are_users { Whom::Users.words() } else { "who may open the file" };
+        told(CLIENTS, &file.to_string_lossy(), whom);
+    }
     let whom = if is_peer_open(settings) { Whom::Everybody.words() } else { "members" };
     told(PEERS, &settings.listen_peer_urls, whom);
     if !settings.listen_s3_urls.is_empty() {
@@ -196,11 +200,18 @@ fn tls(what: &str, options: TlsOptions) -> Outcome<Option<Arc<Tls>>> {
 impl Settings {
     /// Where clients reach this node, and with what certificates.
     pub fn listen(&self) -> Outcome<Vec<Listen>> {
+        let mut on_ports = urls(&self.listen_client_urls);
+        on_ports.retain(|url| socket_file(url).is_none());
         self.listen_on(&[
-            (CLIENTS, &self.listen_client_urls, Serves::All),
+            (CLIENTS, &on_ports.join(","), Serves::All),
             (PEOPLE, &self.listen_http_urls, Serves::All),
             (MONITORING, &self.listen_metrics_urls, Serves::Only(HARMLESS)),
         ])
+    }
+
+    /// The files by which programs of this machine reach it.
+    pub fn socket_files(&self) -> Vec<PathBuf> {
+        urls(&self.listen_client_urls).iter().filter_map(|url| socket_file(url)).collect()
     }
 
     /// The same for objects.
@@ -217,6 +228,7 @@ impl Settings {
         let options = TlsOptions {
             cert: self.cert_file.clone(),
             key: self.key_file.clone(),
+            dialling: None,
             ca: self.trusted_ca_file.clone(),
             crl: self.client_crl_file.clone(),
             names: Vec::new(),
@@ -248,7 +260,14 @@ impl Settings {
     /// With what certificates members speak to each other.
     pub(crate) fn peer_tls(&self) -> Outcome<Option<Arc<Tls>>> {
         let secure = urls(&self.listen_peer_urls).iter().any(|url| url.starts_with("https://"));
+        let (cert, key) = (&self.peer_client_cert_file, &self.peer_client_key_file);
+        let dialling = match (cert.as_os_str().is_empty(), key.as_os_str().is_empty()) {
+            (true, true) => None,
+            (false, false) => Some((cert.clone(), key.clone())),
+            _ => return Err("peer-client-cert-file and peer-client-key-file go together".into()),
+        };
         let options = TlsOptions {
+            dialling,
             cert: self.peer_cert_file.clone(),
             key: self.peer_key_file.clone(),
             ca: self.peer_trusted_ca_file.clone(),

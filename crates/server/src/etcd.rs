@@ -173,8 +173,8 @@ const FLAGS: &[(&str, &str, Fate)] = &[
     ("discovery-password", "", NoEffect(DISCOVERY)),
     ("client-cert-file", "", NoEffect("the gateway makes no connection that could show it")),
     ("client-key-file", "", NoEffect("the gateway makes no connection that could show it")),
-    ("peer-client-cert-file", "", Refused("members show each other --peer-cert-file")),
-    ("peer-client-key-file", "", Refused("members show each other --peer-cert-file")),
+    ("peer-client-cert-file", "", Acted("peer-client-cert-file")),
+    ("peer-client-key-file", "", Acted("peer-client-key-file")),
     ("raft-read-timeout", "5s", NoEffect("a silent peer is noticed by its heartbeats")),
     ("raft-write-timeout", "5s", NoEffect("a silent peer is noticed by its heartbeats")),
     ("enable-grpc-gateway", "true", NoEffect("the JSON gateway is always there")),
@@ -360,6 +360,8 @@ fn settings(given: &BTreeMap<&'static str, String>) -> Outcome<(Settings, Notes)
     partial.data_dir.get_or_insert_with(|| format!("{name}.etcd").into());
     partial.listen_http_urls.get_or_insert_default();
     partial.quota_bytes.get_or_insert(QUOTA_BYTES);
+    partial.log_format.get_or_insert_with(|| "etcd".into());
+    partial.protocol = std::env::var("SYNOD_PROTOCOL").ok();
     partial.cors.get_or_insert_with(|| "*".into());
     partial.client_cert_users.get_or_insert(false);
     partial.open_metrics.get_or_insert(true);
@@ -399,6 +401,8 @@ fn act_on_tls(
         "trusted-ca-file" => p.trusted_ca_file = Some(value.into()),
         "peer-cert-file" => p.peer_cert_file = Some(value.into()),
         "peer-key-file" => p.peer_key_file = Some(value.into()),
+        "peer-client-cert-file" => p.peer_client_cert_file = Some(value.into()),
+        "peer-client-key-file" => p.peer_client_key_file = Some(value.into()),
         "peer-trusted-ca-file" => p.peer_trusted_ca_file = Some(value.into()),
         "client-crl-file" => p.client_crl_file = Some(value.into()),
         "client-cert-allowed-hostname" => p.client_cert_allowed_hostname = Some(value.into()),
@@ -469,7 +473,14 @@ fn act(
         "listen-metrics-urls" => p.listen_metrics_urls = text(),
         "listen-client-http-urls" => p.listen_http_urls = text(),
         "log-level" => p.log_level = Some(log_level(value)),
-        "log-format" => p.log_format = Some(if value == "console" { "text" } else { value }.into()),
+        "log-format" => {
+            let format = match value {
+                "console" => "text",
+                "json" | "" => "etcd",
+                _ => return Err(format!("--{name} is {value:?}; say json or console")),
+            };
+            p.log_format = Some(format.into());
+        }
         "corrupt-check-time" => {
             p.corrupt_check_s = Some(duration_ms(name, value)?.div_ceil(1_000));
         }

@@ -26,6 +26,7 @@ pub mod settings;
 pub mod toml_file;
 mod variables;
 mod worker;
+mod zap;
 mod zookeeper;
 
 pub use etcd::run as run_etcd;

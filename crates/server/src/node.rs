@@ -62,8 +62,9 @@ pub fn start_logging(settings: &Settings) -> Outcome {
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     match settings.log_format.as_str() {
         "json" => builder.json().init(),
+        "etcd" => builder.event_format(crate::zap::Zap).init(),
         "text" => builder.with_ansi(false).init(),
-        other => return Err(format!("log-format is {other:?}; say text or json")),
+        other => return Err(format!("log-format is {other:?}; say text, json or etcd")),
     }
     Ok(())
 }
@@ -201,13 +202,14 @@ async fn serve(settings: &Settings) -> Outcome {
 }
 
 /// Until the cluster knows where clients reach this member: before that it does not count as started,
-/// and others cannot be added or removed.
+/// and others cannot be added or removed. And until a quorum answers: whoever restarts nodes one after
+/// another goes on to the next one then.
 async fn announced(handle: &Handle) {
     let is_known = || {
         let published = handle.published();
         published.members().get(&handle.id()).is_some_and(|me| !me.client_urls.is_empty())
     };
-    while !is_known() {
+    while !is_known() || handle.barrier().await.is_err() {
         tokio::time::sleep(LOOK_AGAIN).await;
     }
 }
@@ -292,7 +294,12 @@ async fn open(
     let of_pages = (urls(&settings.cors), settings.open_metrics);
     let own = (handle.clone(), door.clone(), listening.to_vec());
     tokio::spawn(cells::listen(own.0, own.1, own.2, of_pages, limits));
-    let serving = front.serve(listening, limits).await.map_err(|e| e.to_string())?;
+    let mut serving = front.serve(listening, limits).await.map_err(|e| e.to_string())?;
+    for file in settings.socket_files() {
+        let served = serving.serve_file(&file, limits.streams);
+        served
+            .map_err(|e| format!("listen-client-urls: cannot listen on {}: {e}", file.display()))?;
+    }
     addresses::tell(settings, &everywhere, handle.published().users().enabled);
     Ok((serving, recording, door))
 }

@@ -2,6 +2,7 @@
 
 use crate::Outcome;
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::PathBuf;
 
 /// The parts of a list that is separated by commas.
 pub fn urls(list: &str) -> Vec<String> {
@@ -28,6 +29,11 @@ pub(crate) fn any_unspecified(list: &str) -> bool {
     urls(list).into_iter().any(unspecified)
 }
 
+/// The file that `unix:PATH` or `unix://PATH` names.
+pub(crate) fn socket_file(url: &str) -> Option<PathBuf> {
+    url.strip_prefix("unix://").or_else(|| url.strip_prefix("unix:")).map(PathBuf::from)
+}
+
 /// The addresses to listen on that a list of URLs names.
 pub fn addresses(what: &str, list: &str) -> Outcome<Vec<SocketAddr>> {
     let mut all = Vec::new();
@@ -35,8 +41,8 @@ pub fn addresses(what: &str, list: &str) -> Outcome<Vec<SocketAddr>> {
         let plain = url.strip_prefix("http://");
         let Some(rest) = plain.or_else(|| url.strip_prefix("https://")) else {
             return Err(format!(
-                "{what}: {url:?} is neither an http:// nor an https:// URL (unix sockets are not \
-                 built)"
+                "{what}: {url:?} is neither an http:// nor an https:// URL (only \
+                 listen-client-urls takes unix:// as well)"
             ));
         };
         let rest = rest.trim_end_matches('/');

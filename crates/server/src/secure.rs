@@ -237,6 +237,7 @@ pub fn prepare(settings: &Settings) -> Outcome {
 
 /// With a cluster file, waits until a new cluster checks access.
 pub async fn found(settings: &Settings, handle: &Handle) -> Outcome {
+    synod_services::users::agree_on_secret(handle).await.map_err(|e| e.to_string())?;
     if !is_given(&settings.cluster_file) {
         return Ok(());
     }

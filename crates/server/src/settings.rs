@@ -123,6 +123,10 @@ settings! {
     peer_cert_file: PathBuf = PathBuf::new(), "SYNOD_PEER_CERT_FILE", "FILE";
     /// The key to it, PEM [default: none]
     peer_key_file: PathBuf = PathBuf::new(), "SYNOD_PEER_KEY_FILE", "FILE";
+    /// The certificate that this member shows when it calls another, PEM [default: peer-cert-file]
+    peer_client_cert_file: PathBuf = PathBuf::new(), "SYNOD_PEER_CLIENT_CERT_FILE", "FILE";
+    /// The key to that certificate, PEM [default: peer-key-file]
+    peer_client_key_file: PathBuf = PathBuf::new(), "SYNOD_PEER_CLIENT_KEY_FILE", "FILE";
     /// Members must show a certificate of this authority, PEM [default: none]
     peer_trusted_ca_file: PathBuf = PathBuf::new(), "SYNOD_PEER_TRUSTED_CA_FILE", "FILE";
     /// Members whose certificates are in this revocation list are refused, PEM or DER [default: none]
@@ -245,7 +249,7 @@ settings! {
     cors: String = String::new(), "SYNOD_CORS", "ORIGINS";
     /// error, warn, info, debug or trace [default: info]
     log_level: String = "info".into(), "SYNOD_LOG_LEVEL", "LEVEL";
-    /// text or json [default: text]
+    /// text, json, or etcd: JSON with the names that etcd gives its fields [default: text]
     log_format: String = "text".into(), "SYNOD_LOG_FORMAT", "FORMAT";
     /// If the data are damaged (all are read), set them aside and fetch everything from the peers [default: false]
     rebuild: bool = false, "SYNOD_REBUILD", "BOOL";

@@ -193,13 +193,13 @@ pub async fn look(cell: &Keyspace, id: i64, with_keys: bool) -> Result<(Option<L
     Ok((Some(Lease { left_s, ttl_s, keys }), at))
 }
 
-/// The numbers of the leases whose keys whoever asks may read.
+/// The numbers of the leases, for whoever may read the keys of all.
 pub async fn list(cell: &Keyspace) -> Result<(Vec<i64>, Stamp)> {
     cell.barrier().await?;
     let published = cell.handle().published();
     let at = cell.stamp(published.revision(), cell.handle().term());
-    let mut ids = published.leases()?;
-    ids.retain(|id| cell.permit_lease(*id, Right::Read).is_ok());
+    let ids = published.leases()?;
+    ids.iter().try_for_each(|id| cell.permit_lease(*id, Right::Read))?;
     Ok((ids, at))
 }
 

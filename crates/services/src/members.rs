@@ -3,6 +3,7 @@
 use crate::access::spawn_own;
 use crate::{Error, Keyspace, Kind, Result, audit};
 use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use synod_base::{NodeId, hash64};
 use synod_cell::{Failure, Work};
@@ -14,7 +15,7 @@ use synod_mvcc::{Command, MemberInfo, TxnRequest};
 const LEARNERS_MAX: usize = 1;
 /// How long a change waits for the one before it.
 const CHANGE_WAITS: Duration = Duration::from_secs(5);
-/// Between two looks whether a member that shall vote is in sync.
+/// The longest time between two attempts to promote a member that shall vote.
 const PROMOTE_EVERY: Duration = Duration::from_millis(500);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
@@ -30,6 +31,7 @@ const TOO_MANY_LEARNERS: Error =
 pub async fn add(cell: &Keyspace, peer_urls: Vec<String>, learns: bool) -> Result<NodeId> {
     cell.barrier().await?;
     check_urls(cell, &peer_urls, None)?;
+    until_promoted(cell).await?;
     let membership = cell.handle().status().consensus.membership.clone();
     let life = getrandom::u64().map_err(|e| Error::Internal(format!("no entropy: {e}")))?;
     let id = NodeId(hash64(&[peer_urls.join(",").as_bytes(), &life.to_le_bytes()]).max(1));
@@ -39,10 +41,10 @@ pub async fn add(cell: &Keyspace, peer_urls: Vec<String>, learns: bool) -> Resul
     // one learns first.
     let learns_first = !learns && membership.voters.len() == 1;
     if learns || learns_first {
+        check_added(cell, &membership.voters, id, true)?;
         if membership.learners.len() >= LEARNERS_MAX {
             return Err(TOO_MANY_LEARNERS);
         }
-        check_added(cell, &membership.voters, id, true)?;
         add.add_learners.insert(id);
     } else {
         check_added(cell, &membership.voters, id, false)?;
@@ -84,7 +86,7 @@ pub async fn promote(cell: &Keyspace, id: u64) -> Result<()> {
     if !membership.learners.contains(&member.id) {
         return Err(Refusal::NotLearner.into());
     }
-    if member.client_urls.is_empty() {
+    if !has_started(cell, member.id) {
         // Never started, so it cannot be in sync.
         return Err(Refusal::LearnerBehind.into());
     }
@@ -187,8 +189,8 @@ fn count_connected(cell: &Keyspace, voters: &BTreeSet<NodeId>) -> usize {
     voters.iter().filter(|id| **id == own || connected.contains(id)).count()
 }
 
-/// A member may be added when all voters take part; a voter, if those that have started
-/// are a quorum with it.
+/// A member may be added when the voters that take part would be a quorum of one more; a voter, if those
+/// that have started are one, too.
 fn check_added(
     cell: &Keyspace,
     now: &BTreeSet<NodeId>,
@@ -200,21 +202,55 @@ fn check_added(
         voters.insert(id);
         check_started(cell, &voters)?;
     }
-    if count_connected(cell, now) < now.len() { Err(Refusal::NotReady.into()) } else { Ok(()) }
+    let is_healthy = now.len() == 1 || count_connected(cell, now) > now.len().div_ceil(2);
+    if is_healthy { Ok(()) } else { Err(Refusal::NotReady.into()) }
+}
+
+/// Members that were added here as voters, and still learn.
+fn to_promote() -> MutexGuard<'static, BTreeSet<NodeId>> {
+    static ALL: Mutex<BTreeSet<NodeId>> = Mutex::new(BTreeSet::new());
+    ALL.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn has_started(cell: &Keyspace, id: NodeId) -> bool {
+    member(cell, id.0).is_ok_and(|member| !member.client_urls.is_empty())
+}
+
+/// For others such a member is a voter: without it the cluster is not healthy, and once it runs it is.
+async fn until_promoted(cell: &Keyspace) -> Result<()> {
+    let begun = Instant::now();
+    loop {
+        let learners = cell.handle().status().consensus.membership.learners.clone();
+        let waiting = learners.into_iter().find(|id| to_promote().contains(id));
+        let Some(id) = waiting else { return Ok(()) };
+        if !has_started(cell, id) || begun.elapsed() > CHANGE_WAITS {
+            return Err(Refusal::NotReady.into());
+        }
+        tokio::time::sleep(LOOK_AGAIN).await;
+    }
 }
 
 /// Makes a learner a voter once it is in sync, unless it goes before that.
 fn promote_later(cell: &Keyspace, id: NodeId) {
     let cell = cell.clone();
+    to_promote().insert(id);
     spawn_own(async move {
         let learns = || cell.handle().status().consensus.membership.learners.contains(&id);
+        let mut pause = LOOK_AGAIN;
         while learns() {
-            tokio::time::sleep(PROMOTE_EVERY).await;
-            // Not in sync yet, or no leader: until it is.
-            if promote(&cell, id.0).await.is_ok() {
-                tracing::info!(member = %id, "a member that was added as a voter is one now");
+            tokio::time::sleep(pause).await;
+            if !has_started(&cell, id) {
+                continue;
+            }
+            match promote(&cell, id.0).await {
+                Ok(()) => {
+                    tracing::info!(member = %id, "a member that was added as a voter is one now")
+                }
+                // Not in sync yet, or no leader: until it is.
+                Err(_) => pause = PROMOTE_EVERY.min(2 * pause),
             }
         }
+        to_promote().remove(&id);
     });
 }
 

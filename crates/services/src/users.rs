@@ -4,8 +4,8 @@ use crate::{Error, Keyspace, Result, Stamp};
 use bytes::Bytes;
 use std::time::Duration;
 use synod_cell::Work;
-use synod_host::Handle;
-use synod_mvcc::{Command, UsersChange};
+use synod_host::{Handle, HostView};
+use synod_mvcc::{Command, Published, ROOT, UsersChange};
 
 /// Makes a change. Returns when no cell does any more what was allowed before.
 pub async fn change(cell: &Keyspace, change: UsersChange) -> Result<Stamp> {
@@ -42,26 +42,39 @@ fn secret() -> Result<Bytes> {
 /// Between two looks at a new cluster's users.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
-/// The next step towards a new cluster that checks access; `None`: it does, or it is not new, since
-/// somebody has written or has decided about users.
-fn next_step(handle: &Handle) -> Result<Option<UsersChange>> {
-    let published = handle.published();
-    let is_new = published.revision() <= 1;
-    Ok(published.users().next_of_founding(secret()?).filter(|_| is_new))
-}
-
 /// Has access checked in a new cluster, where nothing was written yet: by a user `root` without a
 /// password, who comes by his certificate. Returns when this member knows that it is.
 pub async fn found(handle: &Handle) -> Result<()> {
-    while next_step(handle)?.is_some() {
+    take_steps(handle, |published| {
+        // Else somebody has written, or has decided about users.
+        let is_new = published.revision() <= 1;
+        Ok(published.users().next_of_founding(secret()?).filter(|_| is_new).map(Command::Users))
+    })
+    .await
+}
+
+/// Users that came from an etcd have nothing yet that signs their tokens: each member has made its data
+/// by itself. Returns when they have.
+pub async fn agree_on_secret(handle: &Handle) -> Result<()> {
+    take_steps(handle, |published| {
+        let (users, enable) = (published.users(), UsersChange::Enable(secret()?));
+        let lacks = users.enabled && users.secret.is_empty() && users.is_root(ROOT);
+        Ok(lacks.then(|| published.own(Command::Users(enable))))
+    })
+    .await
+}
+
+/// Has the next step agreed on until there is none.
+async fn take_steps(
+    handle: &Handle,
+    next: impl Fn(&Published<HostView>) -> Result<Option<Command>>,
+) -> Result<()> {
+    while next(&handle.published())?.is_some() {
         // This member may be new, and the others not.
         let asked = handle.barrier().await.is_ok();
-        let step = next_step(handle)?.filter(|_| asked);
-        let done = match step {
+        let done = match next(&handle.published())?.filter(|_| asked) {
             // Another member may have done it before.
-            Some(step) => {
-                handle.propose(Work::Command(Command::Users(step).encode())).await.is_ok()
-            }
+            Some(step) => handle.propose(Work::Command(step.encode())).await.is_ok(),
             None => false,
         };
         if !done {

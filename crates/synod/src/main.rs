@@ -39,7 +39,8 @@ use std::process::ExitCode;
 use synod_agent::{access, note};
 use synod_bench::BenchArgs;
 use synod_cli::{
-    client, config, hadoop, job, journal, manual, mapreduce, object, series, sim, snapshot, up,
+    client, config, hadoop, job, journal, manual, mapreduce, object, series, sim, snapshot,
+    takeover, up,
 };
 use synod_server::settings::{self, ServerArgs};
 use synod_server::{CertificateArgs, ClusterFileArgs, ProxyArgs, WorkerArgs, notify};
@@ -100,6 +101,8 @@ enum Command {
     Sim(sim::SimArgs),
     /// Save, look at and restore the state
     Snapshot(snapshot::SnapshotArgs),
+    /// Take over a running etcd without losing a write
+    Takeover(takeover::TakeoverArgs),
     #[command(flatten)]
     Client(client::ClientCommand),
     /// Print the script by which a shell completes the commands
@@ -164,7 +167,7 @@ fn main() -> ExitCode {
             keep_files_private();
             notify::take_socket();
         }
-        Command::Snapshot(_) => keep_files_private(),
+        Command::Snapshot(_) | Command::Takeover(_) => keep_files_private(),
         Command::Client(command) if command.holds() => {}
         Command::Job(command) if command.keeps() => {}
         // Its programs may end before they have read all of their input.
@@ -189,6 +192,7 @@ fn main() -> ExitCode {
         Command::Series(args) => series::run(&args),
         Command::Sim(args) => args.run(),
         Command::Snapshot(args) => snapshot::run(args),
+        Command::Takeover(args) => takeover::run(args),
         Command::Client(command) => command.run(),
         Command::Completion(args) => args.run(Cli::command()),
         Command::Manual(args) => args.run(Cli::command()),

@@ -66,6 +66,7 @@ pub fn etcd(root: &Path, args: &[&str]) -> Result<(), String> {
     }
     text += &nothing(root, &synod, seconds)?;
     text += &keys(root, &synod, &sides)?;
+    text += &many(root, &synod, seconds)?;
     text += &gaps(root, &synod, &sides)?;
     write_part(&root.join("docs/internals/performance.md"), "compare etcd", &text)
 }
@@ -125,6 +126,30 @@ fn keys(root: &Path, synod: &Path, sides: &[Side; 2]) -> Result<String, String> 
         eprint!("{line}");
         text += &line;
     }
+    Ok(text)
+}
+
+/// One node's rates with few keys and with many, each chosen by chance.
+fn many(root: &Path, synod: &Path, seconds: &str) -> Result<String, String> {
+    let mut text = String::from(
+        "\nSynod alone, one node, 64 clients that choose each key by chance (bar: the same rates within 15 %):\n\n\
+         | keys | puts /s | gets /s | memory MiB |\n|---|---|---|---|\n",
+    );
+    for keys in [10_000, 10_000_000] {
+        let servers = Side::Synod(synod.to_owned(), "raft").start(root, 1)?;
+        let (all, batches) = (keys.to_string(), (keys / 100).to_string());
+        bench(synod, &["batch", "--fill", "--clients", "16", "--keys", &batches], 1)?;
+        // Until the store has merged what was written.
+        let mut before = -1.0;
+        while servers.cpu() - std::mem::replace(&mut before, servers.cpu()) > 0.1 {
+            std::thread::sleep(std::time::Duration::from_secs(1));
+        }
+        let rate = |what| load(synod, &[what, "--filled", "--keys", &all], 1, seconds, &servers);
+        let (gets, puts) = (rate("get")?.per_second, rate("put")?.per_second);
+        let _ =
+            writeln!(text, "| {keys} | {puts:.0} | {gets:.0} | {:.0} |", servers.memory_mib().0);
+    }
+    eprint!("{text}");
     Ok(text)
 }
 

@@ -7,6 +7,8 @@ use crate::peers;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fmt::Write;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -281,22 +283,62 @@ fn journal(root: &Path, synod: &Path) -> Result<String, String> {
     let (_, _, bytes, clients, keys, _) = LOADS[2];
     let large = ["put", "--bytes", bytes, "--clients", clients, "--keys", keys];
     let large = [&large[..], &["--seconds", "20"]].concat();
-    let busy = std::thread::scope(|scope| {
+    let (busy, objects) = std::thread::scope(|scope| {
         let bulk = scope.spawn(|| store.load(synod, &large));
         std::thread::sleep(Duration::from_secs(2));
         let busy = writes();
-        bulk.join().map_err(|_| "the load panicked")??;
-        busy
+        let bulk = bulk.join().map_err(|_| "the load panicked")??;
+        Ok::<_, String>((busy?, bulk["per_second"].as_f64().unwrap_or(f64::NAN)))
     })?;
+    let elections = leaders() - before;
+    drop(store);
+    let dir = fresh_dir(root, "objects")?;
+    let disk = [0.0, objects * 64.0].map(|mib| disk_p99_ms(&dir, mib).map_err(|e| e.to_string()));
+    let [alone, beside] = disk;
     Ok(format!(
         "- {WRITES} small writes a second on three nodes, alone and while 64 MiB objects are written: p99 of the \
-         journal's syncs up to {:.0} and {:.0} ms (bar 2 ×), of the writes {:.1} and {:.1} ms; {:.0} elections.\n",
+         journal's syncs up to {:.0} and {:.0} ms (bar 2 ×), of the writes {:.1} and {:.1} ms; {elections:.0} elections. The disk itself, without Synod: \
+         p99 of a small write's sync {:.1} ms alone, and {:.1} ms while three threads write and sync as much as the nodes did \
+         ({:.0} MiB a second each).\n",
         idle.0,
         busy.0,
         idle.1,
         busy.1,
-        leaders() - before
+        alone?,
+        beside?,
+        objects * 64.0,
     ))
+}
+
+/// The 99th percentile of small syncs to a file that has its length already, while each of three threads writes so
+/// many MiB a second and syncs every two.
+fn disk_p99_ms(dir: &Path, mib_a_second: f64) -> std::io::Result<f64> {
+    const FOR: Duration = Duration::from_secs(8);
+    let (journal, piece) = (File::create(dir.join("journal"))?, vec![7; 2 << 20]);
+    journal.write_all_at(&piece, 0).and_then(|()| journal.sync_all())?;
+    let begun = Instant::now();
+    let bulk = |number: usize| {
+        let file = File::create(dir.join(format!("bulk{number}")))?;
+        for n in 0..(mib_a_second * FOR.as_secs_f64() / 2.0) as u64 {
+            let due = Duration::from_secs_f64(2.0 * n as f64 / mib_a_second);
+            std::thread::sleep(due.saturating_sub(begun.elapsed()));
+            file.write_all_at(&piece, n * piece.len() as u64).and_then(|()| file.sync_data())?;
+        }
+        std::io::Result::Ok(())
+    };
+    std::thread::scope(|scope| {
+        let others = [0, 1, 2].map(|number| scope.spawn(move || bulk(number)));
+        let mut took = Vec::new();
+        while begun.elapsed() < FOR {
+            let (at, now) = (512 * took.len() as u64, Instant::now());
+            journal.write_all_at(&piece[..512], at).and_then(|()| journal.sync_data())?;
+            took.push(now.elapsed());
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        others.into_iter().try_for_each(|other| other.join().unwrap_or(Ok(())))?;
+        took.sort();
+        Ok(took[took.len() * 99 / 100].as_secs_f64() * 1e3)
+    })
 }
 
 /// Pages of a thousand out of a million.

@@ -37,7 +37,8 @@ pub(super) fn of_member(users: &Users) -> String {
 /// Whose simple token this is, and when it ends; `None`: it was not signed here, or its user has
 /// another password since.
 fn signed(users: &Users, token: &str) -> Option<(Who, u64)> {
-    let (claims, signature) = token.rsplit_once('.')?;
+    // Everybody could sign with nothing.
+    let (claims, signature) = token.rsplit_once('.').filter(|_| !users.secret.is_empty())?;
     let signature = BASE64_URL_SAFE_NO_PAD.decode(signature).ok()?;
     hmac::verify(&key(users), claims.as_bytes(), &signature).ok()?;
     let mut claims = claims.split('.');

@@ -149,7 +149,7 @@ impl Aws {
     }
 
     /// A program that is installed beside it.
-    fn run(&self, program: &str, args: &[&str]) -> String {
+    pub fn run(&self, program: &str, args: &[&str]) -> String {
         let (done, said) = self.try_run(program, args);
         assert!(done, "{args:?}: {said}");
         said

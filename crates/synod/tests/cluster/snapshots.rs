@@ -71,14 +71,14 @@ fn scripts_can_read_what_a_file_holds() {
 }
 
 /// PyPI's etcdctl, which must succeed.
-fn ctl(address: &str, args: &[&str]) -> String {
+pub fn ctl(address: &str, args: &[&str]) -> String {
     let (ok, out, err) = output(&etcdctls()[1], &[&["--endpoints", address], args].concat());
     assert!(ok, "{args:?}: {err}");
     out
 }
 
 /// All pairs with their revisions, versions and leases.
-fn pairs(address: &str, user: &[&str]) -> Value {
+pub fn pairs(address: &str, user: &[&str]) -> Value {
     let all = ["get", "", "--prefix", "--write-out", "json"];
     let mut all: Value = serde_json::from_str(&ctl(address, &[user, &all].concat())).expect("JSON");
     all["header"].take();
@@ -86,7 +86,7 @@ fn pairs(address: &str, user: &[&str]) -> Value {
 }
 
 /// Gives an etcd keys on many pages, some replaced and some gone, users and a lease, whose id it gives.
-fn fill(channel: impl Future<Output = Channel>, address: &str) -> String {
+pub fn fill(channel: impl Future<Output = Channel>, address: &str) -> String {
     block_on(async {
         let channel = channel.await;
         for i in 0..3_000 {

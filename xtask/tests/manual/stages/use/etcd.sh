@@ -1,10 +1,1 @@
 up --nodes 1
-etcd --data-dir old --listen-client-urls http://10.0.0.9:2379 --advertise-client-urls http://10.0.0.9:2379 \
-  --listen-peer-urls http://10.0.0.9:2380 2>etcd.log &
-eventually etcdctl --endpoints 10.0.0.9:2379 put app/old 1
-## before: make-mirror
-node 1
-eventually synod status --ready --endpoints 10.0.0.1:2379
-## background: make-mirror
-## after: make-mirror
-eventually synod get app/old --endpoints 10.0.0.1:2379

@@ -1,0 +1,169 @@
+//! Five nodes keep objects while they are killed and paused, one disk is damaged and another emptied, and
+//! clients replace, copy and delete, and a rule expires what is old. `SYNOD_OBJECTS` says how many are written.
+
+use crate::common::shell::{run, text, until};
+use crate::common::{Cluster, free_ports};
+use crate::objects::Aws;
+use serde_json::Value;
+use std::path::PathBuf;
+use std::time::Duration;
+
+const NODES: usize = 5;
+
+/// Changes objects at all nodes until so many writes are acknowledged, and prints what each key may hold: the MD5
+/// of its bytes, or `-` for nothing. A request that failed may have been done, also after later ones.
+const CLIENTS: &str = "
+import boto3, hashlib, os, random, sys, threading, time
+from botocore.config import Config
+config = Config(connect_timeout=1, read_timeout=20, retries={'total_max_attempts': 1})
+nodes = [boto3.client('s3', endpoint_url=url, config=config) for url in sys.argv[2:]]
+rule = {'Status': 'Enabled', 'Filter': {'Prefix': 'old/'}, 'Expiration': {'Date': '2020-01-01T00:00:00Z'}}
+nodes[0].put_bucket_lifecycle_configuration(Bucket='busy', LifecycleConfiguration={'Rules': [rule]})
+written, may = [], {}
+def work(number):
+    chance, sure = random.Random(number), []
+    def change(key, new, call, **args):
+        before = may.get(key, {'-'})
+        try: getattr(chance.choice(nodes), call)(Bucket='busy', Key=key, **args)
+        except Exception:
+            may[key] = before | new
+            time.sleep(0.1)
+            return
+        may[key] = new
+        if new != {'-'}:
+            written.append(key)
+            sure.append(key)
+    for n in range(10**9):
+        if len(written) >= int(sys.argv[1]): return
+        key, what = chance.choice(['old', 'new', 'new', 'new']) + f'/{number}-{n}', chance.random()
+        if sure and what < 0.15:
+            source = chance.choice(sure)
+            change(key, may[source], 'copy_object', CopySource='busy/' + source)
+        elif sure and what < 0.25:
+            change(sure.pop(chance.randrange(len(sure))), {'-'}, 'delete_object')
+        else:
+            if sure and what < 0.35: key = sure.pop(chance.randrange(len(sure)))
+            data = os.urandom(chance.choices([10, 70000, 1100000], [10, 5, 1])[0])
+            change(key, {hashlib.md5(data).hexdigest()}, 'put_object', Body=data)
+threads = [threading.Thread(target=work, args=(n,)) for n in range(8)]
+for thread in threads: thread.start()
+for thread in threads: thread.join()
+for key, sums in may.items(): print(key, *sums)";
+
+/// Waits until the rule has done its work, and reads all other keys. The listing must agree.
+const READER: &str = "
+import boto3, hashlib, sys, time
+from concurrent.futures import ThreadPoolExecutor
+s3, begun = boto3.client('s3', endpoint_url=sys.argv[1]), time.time()
+while s3.list_objects_v2(Bucket='busy', Prefix='old/', MaxKeys=1)['KeyCount']:
+    assert time.time() - begun < 600, 'the rule leaves objects'
+    time.sleep(1)
+pages = s3.get_paginator('list_objects_v2').paginate(Bucket='busy')
+listed = {one['Key'] for page in pages for one in page.get('Contents', [])}
+may = {key: sums for key, *sums in map(str.split, open(sys.argv[2])) if key.startswith('new/')}
+assert listed <= set(may), listed - set(may)
+def read(key):
+    try: found = hashlib.md5(s3.get_object(Bucket='busy', Key=key)['Body'].read()).hexdigest()
+    except s3.exceptions.NoSuchKey: found = '-'
+    assert found in may[key] and (found != '-') == (key in listed), (key, found, may[key])
+list(ThreadPoolExecutor(4).map(read, may))
+print(len(listed))";
+
+struct Five {
+    cluster: Cluster,
+    urls: Vec<String>,
+}
+
+impl Five {
+    fn spawn(&mut self, i: usize) {
+        self.cluster.spawn_with(i, &["--listen-s3-urls", &self.urls[i]]);
+    }
+
+    /// Kills a node, and starts it again when `meanwhile` is done with its folder.
+    fn restart(&mut self, i: usize, meanwhile: impl FnOnce(&PathBuf)) {
+        self.cluster.kill(i);
+        meanwhile(&self.cluster.nodes[i].dir);
+        self.spawn(i);
+        self.cluster.wait_node(i);
+    }
+
+    /// The leader is killed while another node stands still.
+    fn shake(&mut self, round: usize) {
+        let leader = self.cluster.leader();
+        let other = (leader + 1 + round % (NODES - 1)) % NODES;
+        self.cluster.signal(other, "-STOP");
+        self.restart(leader, |_| std::thread::sleep(Duration::from_secs(2)));
+        self.cluster.signal(other, "-CONT");
+    }
+
+    /// Whether all nodes answer and have all their copies.
+    fn is_whole(&self) -> bool {
+        let told = run(&self.cluster.endpoints(), &["object", "status", "--output", "json"]);
+        let all: Vec<Value> = serde_json::from_slice(&told.stdout).unwrap_or_default();
+        all.len() == NODES && all.iter().all(|node| node["status"]["missing"] == 0)
+    }
+
+    /// Damages every file of one node, and takes all from another one. Two copies of what was written last
+    /// may be all that there are, so only what has had all of its copies is damaged. Gives how many files.
+    fn lose_two_disks(&mut self) -> usize {
+        let folders =
+            std::fs::read_dir(self.cluster.nodes[0].dir.join("objects")).expect("objects");
+        let folders = folders.flatten().filter(|folder| folder.file_name() != "unfinished");
+        let files = folders.flat_map(|folder| std::fs::read_dir(folder.path()).expect("a folder"));
+        let files: Vec<PathBuf> = files.flatten().map(|file| file.path()).collect();
+        // A write notes what is missing when it ends, and a node counts these notes every two seconds.
+        std::thread::sleep(Duration::from_secs(6));
+        until("all copies", || self.is_whole());
+        for file in &files {
+            let Ok(mut bytes) = std::fs::read(file) else { continue };
+            let at = bytes.len() * 9 / 10;
+            bytes[at] ^= 1;
+            std::fs::write(file, bytes).expect("damaged");
+        }
+        self.restart(1, |dir| std::fs::remove_dir_all(dir).expect("emptied"));
+        files.len()
+    }
+}
+
+#[test]
+fn five_nodes_keep_what_was_acknowledged_through_lost_disks() {
+    let count = std::env::var("SYNOD_OBJECTS").unwrap_or_else(|_| "2000".into());
+    let urls = free_ports(NODES).iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
+    let mut five = Five { cluster: Cluster::prepare(NODES, &[]), urls };
+    (0..NODES).for_each(|i| five.spawn(i));
+    five.cluster.wait_ready();
+    until("five nodes with objects", || five.is_whole());
+    let (aws, urls) = (Aws::of(&five.cluster), five.urls.clone());
+    aws.s3(&urls[0], &["mb", "s3://busy"]);
+    let args: Vec<&str> =
+        ["-c", CLIENTS, &count].into_iter().chain(urls.iter().map(|u| &**u)).collect();
+    let (mut rounds, mut damaged) = (0, 0);
+    let may = std::thread::scope(|scope| {
+        let clients = scope.spawn(|| aws.run("python", &args));
+        while !clients.is_finished() || rounds < 2 {
+            // A new leader looks at the rules after 15 s.
+            std::thread::sleep(Duration::from_secs(if rounds % 3 == 2 { 20 } else { 5 }));
+            five.shake(rounds);
+            rounds += 1;
+            if rounds == 2 {
+                damaged = five.lose_two_disks();
+            }
+        }
+        clients.join().expect("the clients end")
+    });
+    assert!(damaged > 0, "nothing was there to be damaged");
+    five.shake(0);
+    let list = five.cluster.folder().join("may");
+    std::fs::write(&list, may).expect("a file");
+    let read =
+        |i: usize| aws.run("python", &["-c", READER, &urls[i], list.to_str().expect("a path")]);
+    let kept = read(1);
+    let scrub = run(&five.cluster.endpoints(), &["object", "scrub"]);
+    assert!(scrub.status.success(), "{}{}", text(&scrub.stdout), text(&scrub.stderr));
+    until("all copies", || five.is_whole());
+    // The two that were repaired have to stand in for others.
+    [2, 3].into_iter().for_each(|i| five.cluster.kill(i));
+    five.cluster.leader();
+    assert_eq!(read(0), kept);
+    eprintln!("{count} writes, {rounds} kills and pauses, {damaged} damaged files; whole: {kept}");
+}

@@ -1,0 +1,153 @@
+//! Three nodes take over a real etcd while a client writes to it.
+
+use crate::common::shell::{run, synod, text, until};
+use crate::common::{Cluster, Etcd, block_on};
+use crate::snapshots::{ctl, fill, pairs};
+use std::process::{Child, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
+use synod_etcd_proto::etcdserverpb::{self as pb, auth_client::AuthClient, kv_client::KvClient};
+use tonic::Request;
+use tonic::transport::Channel;
+
+const ROOT: [&str; 2] = ["--user", "root:root"];
+
+fn lazily(address: &str) -> Channel {
+    Channel::from_shared(format!("http://{address}")).expect("a URL").connect_lazy()
+}
+
+async fn token(channel: Channel) -> String {
+    let ask = pb::AuthenticateRequest { name: "root".into(), password: "root".into() };
+    AuthClient::new(channel).authenticate(ask).await.expect("a token").into_inner().token
+}
+
+fn by<T>(token: &str, ask: T) -> Request<T> {
+    let mut ask = Request::new(ask);
+    ask.metadata_mut().insert("token", token.parse().expect("a header"));
+    ask
+}
+
+/// Replaces and deletes keys, several in a revision, until etcd refuses; gives the last revision that it
+/// acknowledged.
+async fn write(channel: Channel, count: &AtomicU64) -> i64 {
+    use pb::request_op::Request::{RequestDeleteRange, RequestPut};
+    let (token, mut last) = (token(channel.clone()).await, 0);
+    loop {
+        let n = count.fetch_add(1, Ordering::Relaxed);
+        let key = |n: u64| format!("many/{}", n % 4_000).into();
+        let put = |key| pb::PutRequest { key, value: n.to_string().into(), ..Default::default() };
+        let delete = pb::DeleteRangeRequest { key: key(3 * n + 2), ..Default::default() };
+        let ops =
+            [RequestDeleteRange(delete), RequestPut(put(key(3 * n))), RequestPut(put("n".into()))];
+        let success = ops.map(|op| pb::RequestOp { request: Some(op) }).into();
+        let txn = by(&token, pb::TxnRequest { success, ..Default::default() });
+        match KvClient::new(channel.clone()).txn(txn).await {
+            Ok(done) => last = done.into_inner().header.expect("a header").revision,
+            Err(e) if e.message().contains("corrupt") => return last,
+            // The test changes users meanwhile.
+            Err(e) => assert!(e.message().contains("revision of auth store is old"), "{e}"),
+        }
+    }
+}
+
+/// Ends with the test, whatever becomes of that.
+struct Follower(Child);
+
+impl Drop for Follower {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+fn follow(cluster: &Cluster, i: usize, etcd: &str) -> Follower {
+    let members: Vec<String> = (0..3).map(|i| format!("n{i}={}", cluster.peer_url(i))).collect();
+    let (node, log) = (&cluster.nodes[i], cluster.folder().join(format!("follow{i}")));
+    let child = synod(etcd, &["takeover", "follow", "--name", &node.name])
+        .args(ROOT)
+        .args(["--initial-cluster", &members.join(",")])
+        .arg("--data-dir")
+        .arg(&node.dir)
+        .stdout(Stdio::null())
+        .stderr(std::fs::File::create(&log).expect("a file"))
+        .spawn();
+    let follower = Follower(child.expect("it starts"));
+    until("a copy in step", || {
+        std::fs::read_to_string(&log).is_ok_and(|log| log.contains("in step"))
+    });
+    follower
+}
+
+#[test]
+fn three_nodes_take_over_an_etcd_and_lose_no_write() {
+    let (etcd, mut cluster) = (Etcd::start(), Cluster::prepare(3, &[]));
+    let theirs = format!("127.0.0.1:{}", etcd.client);
+    let lease = fill(etcd.channel(), &theirs);
+    let as_root = |at: &str, step: &str| {
+        ctl(at, &ROOT.into_iter().chain(step.split(' ')).collect::<Vec<_>>())
+    };
+    ctl(&theirs, &["user", "grant-role", "root", "root"]);
+    ctl(&theirs, &["auth", "enable"]);
+    let count = AtomicU64::new(0);
+    let (last, mut followers) = std::thread::scope(|scope| {
+        let writer = scope.spawn(|| block_on(async { write(lazily(&theirs), &count).await }));
+        let switch = Switch(&theirs);
+        // Each begins at another revision, and sees other users first.
+        let followers = ["user add bob:bob", "user grant-role bob app", "lease grant 900"];
+        let followers = followers.into_iter().enumerate().map(|(i, step)| {
+            let (follower, before) = (follow(&cluster, i, &theirs), count.load(Ordering::Relaxed));
+            as_root(&theirs, step);
+            until("more writes", || count.load(Ordering::Relaxed) > before + 100);
+            follower
+        });
+        let followers: Vec<Follower> = followers.collect();
+        drop(switch);
+        (writer.join().expect("it wrote"), followers)
+    });
+    for follower in &mut followers {
+        until("the copy's end", || follower.0.try_wait().expect("it ran").is_some());
+        assert!(follower.0.wait().expect("it ended").success());
+    }
+    (0..3).for_each(|i| cluster.spawn(i));
+    until("three nodes", || (0..3).all(|i| cluster.log(i).contains("ready to serve client")));
+    let before = pairs(&theirs, &ROOT);
+    let leases = |at: &str| {
+        let mut all: Vec<String> = as_root(at, "lease list").lines().map(Into::into).collect();
+        all.sort();
+        all
+    };
+    let token = block_on(async { token(cluster.channel(0)).await });
+    let mut hashes = Vec::new();
+    for i in 0..3 {
+        let ours = cluster.endpoint(i);
+        assert_eq!(pairs(&ours, &ROOT), before);
+        assert_eq!(leases(&ours), leases(&theirs));
+        assert!(as_root(&ours, &format!("lease timetolive {lease} --keys")).contains("[k/0]"));
+        assert!(ctl(&ours, &["--user", "bob:bob", "get", "k/1"]).contains("second"));
+        let get = by(&token, pb::RangeRequest { key: "n".into(), ..Default::default() });
+        let found = block_on(async { cluster.kv(i).range(get).await }).expect("one token for all");
+        assert_eq!(found.into_inner().kvs[0].mod_revision, last);
+        hashes.push(as_root(&ours, "endpoint hashkv").split(", ").nth(1).map(str::to_owned));
+    }
+    // The way back, if nobody has written here yet. With the same history, etcd has the same hash.
+    as_root(&theirs, "alarm disarm");
+    as_root(&theirs, &format!("compaction {last} --physical"));
+    for at in [&theirs, &cluster.endpoint(1)] {
+        as_root(at, "put next 1");
+    }
+    assert_eq!(pairs(&cluster.endpoint(2), &ROOT), pairs(&theirs, &ROOT));
+    let hash = |at: &str| as_root(at, "endpoint hashkv").split(", ").nth(1).map(str::to_owned);
+    assert_eq!(hash(&cluster.endpoint(1)), hash(&theirs));
+    assert!(hashes.iter().all(|hash| hash.is_some() && *hash == hashes[0]), "{hashes:?}");
+    let refused = run(&cluster.endpoints(), &[&["takeover", "switch"][..], &ROOT].concat());
+    assert!(text(&refused.stderr).contains("this is a Synod"), "{}", text(&refused.stderr));
+}
+
+/// Switches when it is dropped: the writer ends then, also if the test has failed.
+struct Switch<'a>(&'a str);
+
+impl Drop for Switch<'_> {
+    fn drop(&mut self) {
+        let done = run(self.0, &[&["takeover", "switch"][..], &ROOT].concat());
+        eprint!("{}{}", text(&done.stdout), text(&done.stderr));
+    }
+}

@@ -1,0 +1,230 @@
+//! From etcd to Synod and back, by files beside `etcdutl`, and by a copy that follows. After each step the new
+//! server must have etcd's hash, leases and users.
+
+use super::servers::{Running, free, fresh_dir, spawn, status_kib};
+use super::{build, machine, write_part};
+use crate::peers;
+use std::fmt::Write;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+/// Keys are written a hundred at a time.
+const HUNDREDS: &str = "10000";
+const LEASES: usize = 100;
+const ROOT: &str = "--user=root:root";
+const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const WITHIN: Duration = Duration::from_secs(300);
+
+/// The programs of both sides, and where one node after another runs.
+struct Bench {
+    synod: PathBuf,
+    /// The folder with `etcd`, `etcdctl` and `etcdutl`.
+    etcd: PathBuf,
+    dir: PathBuf,
+}
+
+/// A single node.
+struct Node {
+    dir: String,
+    client: String,
+    peer: String,
+}
+
+impl Node {
+    /// What all tools take that make a data directory.
+    fn made(&self) -> [String; 2] {
+        [format!("--data-dir={}", self.dir), format!("--initial-cluster=default={}", self.peer)]
+    }
+}
+
+fn until(what: &str, mut is: impl FnMut() -> bool) -> Result<(), String> {
+    let begun = Instant::now();
+    while !is() {
+        if begun.elapsed() > WITHIN {
+            return Err(format!("waited in vain for {what}"));
+        }
+        std::thread::sleep(LOOK_AGAIN);
+    }
+    Ok(())
+}
+
+fn output(command: &mut Command) -> Result<String, String> {
+    let out = command.output().map_err(|e| format!("{command:?}: {e}"))?;
+    match out.status.success() {
+        true => Ok(String::from_utf8_lossy(&out.stdout).into_owned()),
+        false => Err(format!("{command:?}: {}", String::from_utf8_lossy(&out.stderr))),
+    }
+}
+
+/// Seconds, and the most memory in MiB, until a program has ended well or `is_done`.
+fn cost(child: &mut Child, is_done: impl Fn() -> bool) -> Result<String, String> {
+    let (begun, mut most, mut end) = (Instant::now(), 0f64, None);
+    until("a program's end", || {
+        most = most.max(status_kib(child.id(), "VmHWM:") / 1024.0);
+        end = child.try_wait().ok().flatten();
+        end.is_some() || is_done()
+    })?;
+    match end {
+        Some(end) if !end.success() => Err(format!("a program failed: {end}")),
+        _ => Ok(format!("{:.1} s, {most:.0} MiB", begun.elapsed().as_secs_f64())),
+    }
+}
+
+fn timed(command: &mut Command) -> Result<String, String> {
+    let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+    let mut child = Running(vec![child.map_err(|e| e.to_string())?]);
+    cost(&mut child.0[0], || false).map_err(|why| format!("{command:?}: {why}"))
+}
+
+impl Bench {
+    fn node(&self, name: &str) -> Result<Node, String> {
+        let url = || free().map(|port| format!("http://127.0.0.1:{port}"));
+        Ok(Node { dir: self.dir.join(name).display().to_string(), client: url()?, peer: url()? })
+    }
+
+    fn ctl(&self, node: &Node, words: &str) -> Command {
+        let mut command = Command::new(self.etcd.join("etcdctl"));
+        command.args([ROOT, "--command-timeout=120s", "--endpoints", &node.client]);
+        command.args(words.split(' '));
+        command
+    }
+
+    /// Starts either server by etcd's flags; gives the seconds until it answers, too.
+    fn start(&self, node: &Node, is_synod: bool) -> Result<(Running, f64), String> {
+        let Node { dir, client, peer } = node;
+        let mut args: Vec<String> = is_synod.then(|| "etcd".into()).into_iter().collect();
+        args.extend(node.made());
+        args.extend(["listen", "advertise"].map(|how| format!("--{how}-client-urls={client}")));
+        args.extend(["listen", "initial-advertise"].map(|how| format!("--{how}-peer-urls={peer}")));
+        args.push("--bcrypt-cost=4".into());
+        let program = if is_synod { self.synod.clone() } else { self.etcd.join("etcd") };
+        let (begun, log) = (Instant::now(), PathBuf::from(format!("{dir}.log")));
+        let running = Running(vec![spawn(&program, &args, &log)?]);
+        let ready =
+            || std::fs::read_to_string(&log).is_ok_and(|log| log.contains("ready to serve"));
+        until("a server", ready)?;
+        output(&mut self.ctl(node, "get none"))?;
+        Ok((running, begun.elapsed().as_secs_f64()))
+    }
+
+    fn fill(&self, node: &Node) -> Result<(), String> {
+        let batches = ["bench", "batch", "--fill", "--clients", "16", "--keys", HUNDREDS];
+        output(Command::new(&self.synod).args(batches).args(["--endpoints", &node.client]))?;
+        for n in 0..LEASES {
+            let granted = output(&mut self.ctl(node, "lease grant 3600"))?;
+            let id = granted.split(' ').nth(1).ok_or("etcdctl names no lease")?;
+            output(&mut self.ctl(node, &format!("put leased/{n} v --lease {id}")))?;
+        }
+        let users = [
+            "user add root:root",
+            "user grant-role root root",
+            "user add ann:ann",
+            "role add app",
+            "role grant-permission app read leased/ --prefix",
+            "user grant-role ann app",
+            "auth enable",
+        ];
+        users.iter().try_for_each(|step| output(&mut self.ctl(node, step)).map(drop))
+    }
+
+    /// The hash of all keys with their revisions, the leases, and what a user may do.
+    fn state(&self, node: &Node) -> Result<(String, Vec<String>), String> {
+        let hash = output(&mut self.ctl(node, "endpoint hashkv"))?;
+        let mut lines = Vec::new();
+        for words in ["lease list", "user get ann", "role get app", "get leased/7 --user=ann:ann"] {
+            lines.extend(output(&mut self.ctl(node, words))?.lines().map(str::to_owned));
+        }
+        lines.sort();
+        Ok((hash.split(',').nth(1).unwrap_or_default().trim().to_owned(), lines))
+    }
+
+    fn etcdutl(&self, file: &str, node: &Node) -> Result<String, String> {
+        let mut restore = Command::new(self.etcd.join("etcdutl"));
+        restore.args(["snapshot", "restore", file]).args(node.made());
+        timed(restore.arg(format!("--initial-advertise-peer-urls={}", node.peer)))
+    }
+
+    /// One column of the table.
+    fn there_and_back(&self) -> Result<[String; 9], String> {
+        let [first, again, restored, back, following] =
+            ["first", "again", "restored", "back", "following"].map(|name| self.node(name));
+        let (first, again, restored, back) = (first?, again?, restored?, back?);
+        let [theirs, ours] =
+            ["theirs.db", "ours.db"].map(|f| self.dir.join(f).display().to_string());
+        let (_etcd, _) = self.start(&first, false)?;
+        self.fill(&first)?;
+        let state = self.state(&first)?;
+        let goes_on = |node: &Node, is_synod| {
+            let (running, seconds) = self.start(node, is_synod)?;
+            let found = self.state(node)?;
+            let why =
+                || format!("{}: hash {}, not {}, or other leases", node.dir, found.0, state.0);
+            (found == state).then(|| (running, format!("{seconds:.1} s"))).ok_or_else(why)
+        };
+        let etcd_saves = timed(&mut self.ctl(&first, &format!("snapshot save {theirs}")))?;
+        let etcdutl = self.etcdutl(&theirs, &again)?;
+        let (_, etcd_starts) = goes_on(&again, false)?;
+        let restore = ["snapshot", "restore", &theirs, "--bump-revision=0"];
+        let restores = timed(Command::new(&self.synod).args(restore).args(restored.made()))?;
+        let (synod, starts) = goes_on(&restored, true)?;
+        let saves = timed(&mut self.ctl(&restored, &format!("snapshot save {ours}")))?;
+        drop(synod);
+        let takes_back = self.etcdutl(&ours, &back)?;
+        goes_on(&back, false)?;
+        let following = following?;
+        let (in_step, pause) = self.take_over(&first, &following)?;
+        goes_on(&following, true)?;
+        Ok([etcd_saves, etcdutl, etcd_starts, restores, starts, in_step, pause, saves, takes_back])
+    }
+
+    /// What the copy takes until it is in step, and the time from the switch until the new node answers.
+    fn take_over(&self, etcd: &Node, new: &Node) -> Result<(String, String), String> {
+        let words =
+            |what: &str| ["takeover", what, ROOT, "--endpoints", &etcd.client].map(String::from);
+        let (log, args) =
+            (self.dir.join("follow.log"), [&words("follow")[..], &new.made()].concat());
+        let mut copy = Running(vec![spawn(&self.synod, &args, &log)?]);
+        let is_in_step = || std::fs::read_to_string(&log).is_ok_and(|log| log.contains("in step"));
+        let in_step = cost(&mut copy.0[0], is_in_step)?;
+        let begun = Instant::now();
+        output(Command::new(&self.synod).args(words("switch")))?;
+        cost(&mut copy.0[0], || false)?;
+        self.start(new, true)?;
+        Ok((in_step, format!("{:.1} s", begun.elapsed().as_secs_f64())))
+    }
+}
+
+/// `cargo xtask compare takeover`.
+pub fn takeover(root: &Path) -> Result<(), String> {
+    let (synod, old) = (build(root)?, peers::etcd_server(root)?);
+    let mut columns = Vec::new();
+    for etcd in [old.parent().unwrap_or(root).to_owned(), peers::newest_etcd(root)?] {
+        let bench = Bench { synod: synod.clone(), etcd, dir: fresh_dir(root, "takeover")? };
+        columns.push(bench.there_and_back()?);
+        let _ = std::fs::remove_dir_all(&bench.dir);
+    }
+    let mut text = format!(
+        "Machine: {}. One node with a million keys of 256 bytes, {LEASES} leases and users; one run. Memory is the most that the \
+         command had. After each start, `etcdctl endpoint hashkv`, the leases and a user's rights were those of the first etcd.\n\n\
+         | | etcd 3.5.1 | etcd {} |\n|---|---|---|\n",
+        machine(),
+        peers::NEWEST_ETCD,
+    );
+    let rows = [
+        "`etcdctl snapshot save` from etcd",
+        "`etcdutl snapshot restore` of that file",
+        "then etcd answers after",
+        "`synod snapshot restore` of that file",
+        "then Synod answers after",
+        "`synod takeover follow` until it is in step",
+        "from `synod takeover switch` until Synod answers",
+        "`etcdctl snapshot save` from Synod",
+        "`etcdutl snapshot restore` of that file",
+    ];
+    for (at, name) in rows.iter().enumerate() {
+        let _ = writeln!(text, "| {name} | {} | {} |", columns[0][at], columns[1][at]);
+    }
+    eprint!("{text}");
+    write_part(&root.join("docs/internals/performance.md"), "compare takeover", &text)
+}
