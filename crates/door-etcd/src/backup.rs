@@ -61,8 +61,8 @@ fn pair(write: Write) -> (Vec<u8>, Vec<u8>) {
     (key, record.encode_to_vec())
 }
 
-/// The hash that an etcd with the same history has at a revision: over the writes behind the last compaction,
-/// and those before it that still count then. It takes long: call it on a thread for it.
+/// The hash of the pairs that live at a revision, as an etcd without older versions has it. No compaction
+/// changes it. It takes long: call it on a thread for it.
 pub fn hash(state: &Published<HostView>, revision: i64) -> Result<u32> {
     let at = |key| {
         let range = KeyRange { key, ..KeyRange::default() };
@@ -73,12 +73,8 @@ pub fn hash(state: &Published<HostView>, revision: i64) -> Result<u32> {
     let mut sum = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
     sum.update(b"key");
     state.each_write(|write| -> Result<()> {
-        let written = write.kv.mod_revision;
-        let counts = match written > state.compacted() {
-            true => written <= revision,
-            false => !write.deleted && at(write.kv.key.clone())??.kvs.first() == Some(&write.kv),
-        };
-        if counts {
+        let may_live = !write.deleted && write.kv.mod_revision <= revision;
+        if may_live && at(write.kv.key.clone())??.kvs.first() == Some(&write.kv) {
             let (key, value) = pair(write);
             sum.update(&key);
             sum.update(&value);

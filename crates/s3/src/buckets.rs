@@ -36,7 +36,7 @@ fn check_name(name: &str) -> Outcome<()> {
         && bytes.iter().all(allowed)
         && edge(bytes.first())
         && edge(bytes.last())
-        && !name.contains("..")
+        && !["..", "-.", ".-"].iter().any(|pair| name.contains(pair))
         && name.parse::<Ipv4Addr>().is_err();
     match good {
         true => Ok(()),
@@ -44,7 +44,7 @@ fn check_name(name: &str) -> Outcome<()> {
             "InvalidBucketName",
             format!(
                 "{name:?} cannot be a bucket's name: 3 to 63 lower-case letters, digits, dots and \
-                 hyphens, with a letter or digit at both ends, and no IP address."
+                 hyphens, with a letter or digit at both ends and beside each dot, and no IP address."
             ),
         )),
     }
@@ -262,7 +262,8 @@ mod tests {
         for good in ["abc", "my.bucket-1", &"a".repeat(63)] {
             assert!(super::check_name(good).is_ok(), "{good}");
         }
-        for bad in ["ab", "Abc", "a_b", "-abc", "abc.", "a..b", "10.0.0.1", "a/b", &"a".repeat(64)]
+        for bad in
+            ["ab", "Abc", "a_b", "-abc", "abc.", "a..b", "a-.b", "10.0.0.1", "a/b", &"a".repeat(64)]
         {
             assert!(super::check_name(bad).is_err(), "{bad}");
         }

@@ -5,7 +5,7 @@
 use crate::access;
 use crate::error::{Outcome, Refused};
 use crate::hub::Hub;
-use crate::objects::{PUT_MAX, put_payload, tell_sums, tell_version};
+use crate::objects::{PUT_MAX, put_payload, tell_sums, tell_upload};
 use crate::payload::{self, Payload};
 use crate::policy::Policy;
 use crate::query::{Query, encode, encode_path};
@@ -271,7 +271,7 @@ pub async fn post(hub: Arc<Hub>, mut head: Parts, mut body: Incoming) -> Outcome
     let (object, done) = put_payload(&call, payload, tags).await?;
     let mut answer = answer(&call, &fields, &object.etag, &place);
     tell_sums(answer.headers_mut(), &object);
-    tell_version(answer.headers_mut(), &done);
+    tell_upload(answer.headers_mut(), &done);
     if let (false, Ok(place)) = (answer.headers().contains_key(LOCATION), place.parse()) {
         answer.headers_mut().insert(LOCATION, place);
     }

@@ -255,7 +255,7 @@ async fn clients_get_each_version_and_the_marks_of_deletes() {
         .await;
     for body in ["one", "two"] {
         let (_, head, _) = nodes.told("PUT", "/b/y", &[], body).await;
-        assert_eq!(version(&head), NULL);
+        assert!(!head.contains_key("x-amz-version-id"));
     }
     let (_, _, words) = nodes.told("GET", "/b?prefix=y&versions=", &[], "").await;
     assert_eq!(words.matches("<Version>").count(), 2, "{words}");

@@ -9,7 +9,7 @@ use crate::host_style::sent_path;
 use crate::hub::Hub;
 use crate::keyspace::{self as keys, Change, Head, Part, Snapshot, Upload};
 use crate::list::{Entry, Scan, in_url_encoding};
-use crate::objects::{kept, refuse_unknown, set, store, tell_sums, tell_version};
+use crate::objects::{kept, refuse_unknown, set, store, tell_sums, tell_upload};
 use crate::payload::{self, Payload, Sums};
 use crate::publish::{Done, Write, discard, find, need_bucket, publish};
 use crate::query::encode_path;
@@ -343,7 +343,7 @@ fn completed(call: &Call, head: &Head, done: &Done) -> Response<Body> {
         xml.text(&kind.element(), sum).text("ChecksumType", whole_or_parts(sum));
     }
     let mut answer = xml_answer(xml);
-    tell_version(answer.headers_mut(), done);
+    tell_upload(answer.headers_mut(), done);
     answer
 }
 

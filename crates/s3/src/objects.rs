@@ -153,7 +153,7 @@ pub async fn put(call: &Call, body: Incoming, checked: Checked) -> Outcome<Respo
     let (head, done) = put_payload(call, payload, None).await?;
     let mut response = Response::new(Body::empty());
     tell_sums(response.headers_mut(), &head);
-    tell_version(response.headers_mut(), &done);
+    tell_upload(response.headers_mut(), &done);
     // The object is there, whether its end can be told or not.
     drop(lifecycle::tell(call, &head, response.headers_mut()).await);
     Ok(response)
@@ -203,6 +203,13 @@ pub async fn put_payload(
 pub fn set(headers: &mut HeaderMap, name: impl IntoHeaderName, value: &str) {
     if let Ok(value) = HeaderValue::from_bytes(value.as_bytes()) {
         headers.insert(name, value);
+    }
+}
+
+/// Which version an upload has made. As at Amazon, none is named while versioning is suspended.
+pub fn tell_upload(headers: &mut HeaderMap, done: &Done) {
+    if done.version.as_deref() != Some(crate::history::NULL) {
+        tell_version(headers, done);
     }
 }
 

@@ -355,7 +355,7 @@ fn of_url(head: &Parts, query: &Query, now: u64) -> Outcome<Credentials> {
         let message = format!("The URL is good from {date} on, and here it is before that.");
         return Err(Refused::denied("AccessDenied", message));
     }
-    if now > at + expires {
+    if now >= at + expires {
         let message = format!("The URL was good until {}.", time::compact(at + expires));
         return Err(Refused::denied("AccessDenied", message));
     }

@@ -6,206 +6,16 @@
 
 use crate::Outcome;
 use crate::etcd_file::EtcdFile;
+use crate::etcd_flags::FLAGS;
+use crate::etcd_flags::Fate::{self, Acted, NoEffect, Refused};
 use crate::settings::{PartialSettings, Settings};
 use crate::{node, variables};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use synod_door_etcd::ETCD_VERSION;
 
-/// What becomes of a flag.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fate {
-    /// Acted on: it is this setting of `synod server`.
-    Acted(&'static str),
-    /// Accepted; it has no effect here, for this reason.
-    NoEffect(&'static str),
-    /// Refused unless it has etcd's default, for this reason.
-    Refused(&'static str),
-}
-
-use Fate::{Acted, NoEffect, Refused};
-
-const NO_V2: &str = "the v2 interface and its proxy are not a part of Synod";
-const OWN_STORE: &str = "the state is kept in another way than etcd's";
-const DISCOVERY: &str = "discovery services are not built";
-const ONE_JOURNAL: &str = "the journal drops what it does not need by itself";
-const LOGS: &str = "logs go to standard error";
-const HEALTH: &str = "a node looks at its health when it is asked for it";
-
 /// etcd's quota where none is given, or 0.
 const QUOTA_BYTES: u64 = 2 << 30;
-
-/// etcd's flags: name, its default, what becomes of it.
-const FLAGS: &[(&str, &str, Fate)] = &[
-    ("name", "default", Acted("name")),
-    ("data-dir", "NAME.etcd", Acted("data-dir")),
-    ("wal-dir", "", NoEffect("the journal stands in the data directory")),
-    ("snapshot-count", "100000", NoEffect(ONE_JOURNAL)),
-    ("heartbeat-interval", "100", Acted("heartbeat-ms")),
-    ("election-timeout", "1000", Acted("election-ms")),
-    ("initial-election-tick-advance", "true", NoEffect("elections do not wait for ticks")),
-    ("listen-peer-urls", "http://localhost:2380", Acted("listen-peer-urls")),
-    ("listen-client-urls", "http://localhost:2379", Acted("listen-client-urls")),
-    ("max-snapshots", "5", NoEffect(OWN_STORE)),
-    ("max-wals", "5", NoEffect(ONE_JOURNAL)),
-    ("quota-backend-bytes", "0", Acted("quota-bytes")),
-    ("backend-bbolt-freelist-type", "map", NoEffect(OWN_STORE)),
-    ("backend-batch-interval", "", NoEffect(OWN_STORE)),
-    ("backend-batch-limit", "0", NoEffect(OWN_STORE)),
-    ("max-txn-ops", "128", Acted("max-txn-ops")),
-    ("max-request-bytes", "1572864", Acted("max-request-bytes")),
-    ("max-concurrent-streams", "4294967295", Acted("max-concurrent-streams")),
-    ("grpc-keepalive-min-time", "5s", NoEffect("clients may ping as often as they like")),
-    ("grpc-keepalive-interval", "2h", NoEffect("the server pings every 30 s")),
-    ("grpc-keepalive-timeout", "20s", NoEffect("it is 20 s")),
-    ("socket-reuse-port", "false", Refused("two servers on one port would split the clients")),
-    ("socket-reuse-address", "false", NoEffect("the address is reused as the system allows")),
-    ("initial-advertise-peer-urls", "http://localhost:2380", Acted("initial-advertise-peer-urls")),
-    ("initial-cluster", "default=http://localhost:2380", Acted("initial-cluster")),
-    ("initial-cluster-state", "new", Acted("initial-cluster-state")),
-    ("initial-cluster-token", "etcd-cluster", Acted("initial-cluster-token")),
-    ("advertise-client-urls", "http://localhost:2379", Acted("advertise-client-urls")),
-    ("discovery", "", Refused("discovery services are not built: give --initial-cluster")),
-    ("discovery-fallback", "proxy", NoEffect(NO_V2)),
-    ("discovery-proxy", "", NoEffect(NO_V2)),
-    ("discovery-srv", "", Refused("discovery by DNS is not built: give --initial-cluster")),
-    ("discovery-srv-name", "", NoEffect("discovery by DNS is not built")),
-    (
-        "strict-reconfig-check",
-        "true",
-        NoEffect("it is always on: off, a change could lose the quorum"),
-    ),
-    (
-        "pre-vote",
-        "true",
-        NoEffect("it is always on: off, a returning member would disturb the leader"),
-    ),
-    ("auto-compaction-retention", "0", Acted("auto-compaction-s")),
-    ("auto-compaction-mode", "periodic", Acted("auto-compaction-revisions")),
-    ("enable-v2", "false", Refused(NO_V2)),
-    ("v2-deprecation", "not-yet", NoEffect(NO_V2)),
-    ("cert-file", "", Acted("cert-file")),
-    ("key-file", "", Acted("key-file")),
-    ("client-cert-auth", "false", Acted("client-cert-users")),
-    ("client-crl-file", "", Acted("client-crl-file")),
-    ("client-cert-allowed-hostname", "", Acted("client-cert-allowed-hostname")),
-    ("trusted-ca-file", "", Acted("trusted-ca-file")),
-    ("auto-tls", "false", Acted("auto-tls")),
-    ("peer-cert-file", "", Acted("peer-cert-file")),
-    ("peer-key-file", "", Acted("peer-key-file")),
-    ("peer-client-cert-auth", "false", Acted("peer-trusted-ca-file")),
-    ("peer-trusted-ca-file", "", Acted("peer-trusted-ca-file")),
-    ("peer-cert-allowed-cn", "", Acted("peer-cert-allowed-cn")),
-    ("peer-cert-allowed-hostname", "", Acted("peer-cert-allowed-hostname")),
-    ("peer-auto-tls", "false", Acted("peer-auto-tls")),
-    ("self-signed-cert-validity", "1", Acted("self-signed-cert-validity")),
-    ("peer-crl-file", "", Acted("peer-crl-file")),
-    ("cipher-suites", "", Acted("cipher-suites")),
-    ("cors", "*", Acted("cors")),
-    ("host-whitelist", "*", Refused("checking the Host header is not built")),
-    ("auth-token", "simple", Acted("auth-token")),
-    ("bcrypt-cost", "10", Acted("bcrypt-cost")),
-    ("auth-token-ttl", "300", Acted("auth-token-ttl-s")),
-    ("enable-pprof", "false", NoEffect("there are no profiling pages")),
-    ("metrics", "basic", NoEffect("all metrics are always there")),
-    ("listen-metrics-urls", "", Acted("listen-metrics-urls")),
-    ("logger", "zap", NoEffect(LOGS)),
-    ("log-outputs", "default", NoEffect(LOGS)),
-    ("log-level", "info", Acted("log-level")),
-    ("enable-log-rotation", "false", NoEffect(LOGS)),
-    ("log-rotation-config-json", "", NoEffect(LOGS)),
-    ("enable-distributed-tracing", "false", NoEffect("tracing is not built")),
-    ("distributed-tracing-address", "localhost:4317", NoEffect("tracing is not built")),
-    ("distributed-tracing-service-name", "etcd", NoEffect("tracing is not built")),
-    ("distributed-tracing-instance-id", "", NoEffect("tracing is not built")),
-    ("proxy", "off", Refused(NO_V2)),
-    ("proxy-failure-wait", "5000", NoEffect(NO_V2)),
-    ("proxy-refresh-interval", "30000", NoEffect(NO_V2)),
-    ("proxy-dial-timeout", "1000", NoEffect(NO_V2)),
-    ("proxy-write-timeout", "5000", NoEffect(NO_V2)),
-    ("proxy-read-timeout", "0", NoEffect(NO_V2)),
-    ("initial-corrupt-check", "false", NoEffect("data are compared after every election")),
-    ("corrupt-check-time", "0s", Acted("corrupt-check-s")),
-    ("experimental-enable-v2v3", "", Refused(NO_V2)),
-    ("enable-lease-checkpoint", "false", NoEffect("leases always keep their remaining time")),
-    ("compaction-batch-limit", "1000", NoEffect(OWN_STORE)),
-    (
-        "peer-skip-client-san-verification",
-        "false",
-        NoEffect("a member's address is never compared with its certificate"),
-    ),
-    ("watch-progress-notify-interval", "10m", Acted("watch-progress-ms")),
-    ("warning-apply-duration", "100ms", Acted("slow-request-ms")),
-    ("txn-mode-write-with-shared-buffer", "true", NoEffect(OWN_STORE)),
-    ("bootstrap-defrag-threshold-megabytes", "0", NoEffect(OWN_STORE)),
-    ("tls-min-version", "TLS1.2", Acted("tls-min-version")),
-    ("tls-max-version", "", Acted("tls-max-version")),
-    ("listen-client-http-urls", "", Acted("listen-http-urls")),
-    (
-        "compact-hash-check-enabled",
-        "false",
-        NoEffect("data are compared after every election and on a schedule"),
-    ),
-    (
-        "compact-hash-check-time",
-        "1m",
-        NoEffect("data are compared after every election and on a schedule"),
-    ),
-    ("wait-cluster-ready-timeout", "5s", NoEffect("a node is ready when it can take requests")),
-    ("stop-grpc-service-on-defrag", "false", NoEffect("a node serves while it defragments")),
-    ("snapshot-catchup-entries", "5000", NoEffect(OWN_STORE)),
-    (
-        "discovery-endpoints",
-        "",
-        Refused("discovery services are not built: give --initial-cluster"),
-    ),
-    ("discovery-token", "", NoEffect(DISCOVERY)),
-    ("discovery-dial-timeout", "2s", NoEffect(DISCOVERY)),
-    ("discovery-request-timeout", "5s", NoEffect(DISCOVERY)),
-    ("discovery-keepalive-time", "2s", NoEffect(DISCOVERY)),
-    ("discovery-keepalive-timeout", "6s", NoEffect(DISCOVERY)),
-    ("discovery-insecure-transport", "true", NoEffect(DISCOVERY)),
-    ("discovery-insecure-skip-tls-verify", "false", NoEffect(DISCOVERY)),
-    ("discovery-cert", "", NoEffect(DISCOVERY)),
-    ("discovery-key", "", NoEffect(DISCOVERY)),
-    ("discovery-cacert", "", NoEffect(DISCOVERY)),
-    ("discovery-user", "", NoEffect(DISCOVERY)),
-    ("discovery-password", "", NoEffect(DISCOVERY)),
-    ("client-cert-file", "", NoEffect("the gateway makes no connection that could show it")),
-    ("client-key-file", "", NoEffect("the gateway makes no connection that could show it")),
-    ("peer-client-cert-file", "", Acted("peer-client-cert-file")),
-    ("peer-client-key-file", "", Acted("peer-client-key-file")),
-    ("raft-read-timeout", "5s", NoEffect("a silent peer is noticed by its heartbeats")),
-    ("raft-write-timeout", "5s", NoEffect("a silent peer is noticed by its heartbeats")),
-    ("enable-grpc-gateway", "true", NoEffect("the JSON gateway is always there")),
-    ("feature-gates", "", NoEffect("Synod has no features that are switched so")),
-    ("log-format", "json", Acted("log-format")),
-    ("disable-log-sampling", "false", NoEffect(LOGS)),
-    ("distributed-tracing-sampling-rate", "0", NoEffect("tracing is not built")),
-    (
-        "enable-lease-checkpoint-persist",
-        "false",
-        NoEffect("leases always keep their remaining time"),
-    ),
-    ("compaction-sleep-interval", "0s", NoEffect(OWN_STORE)),
-    ("downgrade-check-time", "5s", NoEffect("downgrades are not built")),
-    ("warning-unary-request-duration", "300ms", Acted("slow-request-ms")),
-    ("memory-mlock", "false", NoEffect(OWN_STORE)),
-    ("max-learners", "1", NoEffect("as many as there are voters may learn")),
-    ("force-new-cluster", "false", Refused("use `synod snapshot save` and `restore` instead")),
-    ("unsafe-no-fsync", "false", NoEffect("Synod never acknowledges what is not durable")),
-    (
-        "experimental-set-member-localaddr",
-        "false",
-        NoEffect("the system chooses the address that peers are called from"),
-    ),
-    ("experimental-health-check-interval", "0s", NoEffect(HEALTH)),
-    ("experimental-health-check-timeout", "0s", NoEffect(HEALTH)),
-    ("experimental-health-check-apply-lag", "0", NoEffect(HEALTH)),
-    ("experimental-health-check-failure-threshold", "0", NoEffect(HEALTH)),
-    ("experimental-health-check-success-threshold", "0", NoEffect(HEALTH)),
-    ("config-file", "", Acted("the same flags; others are then not looked at, as in etcd")),
-];
 
 fn help() -> String {
     let mut text =
@@ -687,7 +497,7 @@ mod tests {
     #[test]
     fn the_table_in_the_docs_is_this_one() {
         let mut page = String::from(
-            "# etcd's flags in `synod etcd`\n\nWritten from `crates/server/src/etcd.rs`. Each flag is also an \
+            "# etcd's flags in `synod etcd`\n\nWritten from `crates/server/src/etcd_flags.rs`. Each flag is also an \
              `ETCD_*` variable. Names that etcd had with `experimental-` before them are taken with it, too. A quota of 0, etcd's default, is 2 GiB as there; a negative one is \
              none.\n\n| flag | etcd's default | here |\n|---|---|---|\n",
         );

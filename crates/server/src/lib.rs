@@ -8,6 +8,7 @@ mod cells;
 mod credentials;
 mod etcd;
 mod etcd_file;
+mod etcd_flags;
 mod guard;
 mod job_load;
 mod job_logs;

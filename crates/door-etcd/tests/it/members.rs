@@ -174,7 +174,7 @@ async fn a_removed_member_stops() {
         !all.iter().flatten().any(|peer| peer.0 == id)
     })
     .await;
-    // While a voter is away, nobody may come, not even to learn.
+    // Two voters would be no quorum of four: nobody may come, not even to learn.
     let learner = client.member_add(add("http://127.0.0.1:1", true)).await;
     refused(learner, Code::Unavailable, "etcdserver: unhealthy cluster");
     client.member_remove(pb::MemberRemoveRequest { id }).await.expect("it is removed");

@@ -1,6 +1,7 @@
 //! Clusters of real processes, real clients and faults: `cargo xtask test --cluster`.
 
 mod alerts;
+mod as_etcd;
 mod cells;
 mod clients;
 mod commands;

@@ -153,7 +153,7 @@ fn unknown_variables_are_told_of() {
         let lines: Vec<&str> = lines.filter(given).collect();
         assert_eq!(lines.len(), told.len(), "{how}: {log}");
         for (line, name) in lines.iter().zip(told) {
-            assert!(line.contains("WARN") && line.contains(name), "{how}: {line}");
+            assert!(line.to_uppercase().contains("WARN") && line.contains(name), "{how}: {line}");
         }
         assert!(!log.contains("secret"), "{how}: {log}");
     }

@@ -128,7 +128,7 @@ fn three_nodes_take_over_an_etcd_and_lose_no_write() {
         assert_eq!(found.into_inner().kvs[0].mod_revision, last);
         hashes.push(as_root(&ours, "endpoint hashkv").split(", ").nth(1).map(str::to_owned));
     }
-    // The way back, if nobody has written here yet. With the same history, etcd has the same hash.
+    // The way back, if nobody has written here yet. Without old versions, etcd has the same hash.
     as_root(&theirs, "alarm disarm");
     as_root(&theirs, &format!("compaction {last} --physical"));
     for at in [&theirs, &cluster.endpoint(1)] {

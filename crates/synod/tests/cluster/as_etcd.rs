@@ -1,0 +1,126 @@
+//! What scripts, unit files and log readers that were written for etcd expect of `synod etcd`.
+
+use crate::common::shell::{run, text, until};
+use crate::common::{etcdctls, free_ports, output};
+use serde_json::Value;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+const READY: &str = "ready to serve client requests";
+
+fn pem(name: &str) -> String {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../door-prom/tests/it/tls");
+    dir.join(name).display().to_string()
+}
+
+struct Member {
+    child: Child,
+    log: PathBuf,
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+impl Member {
+    /// The member with this number, of those with these addresses for each other.
+    fn start(
+        dir: &Path,
+        number: usize,
+        peers: &[String],
+        clients: &str,
+        more: &[String],
+    ) -> Member {
+        let all: Vec<String> =
+            peers.iter().enumerate().map(|(n, url)| format!("n{n}={url}")).collect();
+        let log = dir.join(format!("n{number}.log"));
+        let child = Command::new(env!("CARGO_BIN_EXE_synod"))
+            .current_dir(dir)
+            .env("SYNOD_PROTOCOL", "zab")
+            .args(["etcd", &format!("--name=n{number}"), "--initial-cluster", &all.join(",")])
+            .args(["--listen-client-urls", clients, "--advertise-client-urls", clients])
+            .args(["--listen-peer-urls", &peers[number]])
+            .args(["--initial-advertise-peer-urls", &peers[number]])
+            .args(more)
+            .stdin(Stdio::null())
+            .stderr(std::fs::File::create(&log).expect("a log"))
+            .spawn();
+        Member { child: child.expect("it starts"), log }
+    }
+
+    fn has_logged(&self, words: &str) -> bool {
+        std::fs::read_to_string(&self.log).is_ok_and(|log| log.contains(words))
+    }
+}
+
+#[test]
+fn one_port_takes_both_and_a_file_is_a_socket() {
+    let (dir, ports) = (tempfile::tempdir().expect("a folder"), free_ports(3));
+    let socket = format!("unix://{}", dir.path().join("socket").display());
+    let [plain, secure] = ["http", "https"].map(|how| format!("{how}://127.0.0.1:{}", ports[0]));
+    let tls =
+        [format!("--cert-file={}", pem("server.pem")), format!("--key-file={}", pem("server.key"))];
+    let (peers, clients) =
+        ([format!("http://127.0.0.1:{}", ports[1])], format!("{plain},{secure},{socket}"));
+    let ctl = |args: &[&str]| output(&etcdctls()[1], args);
+    // The second start finds the file of the first.
+    for _ in 0..2 {
+        let member = Member::start(dir.path(), 0, &peers, &clients, &tls);
+        until("a member", || member.has_logged(READY));
+        let ca = format!("--cacert={}", pem("ca.pem"));
+        for how in [&[&*plain][..], &[&socket], &[&secure, &ca]] {
+            let (ok, _, err) = ctl(&[&["put", "a", "b", "--endpoints"], how].concat());
+            assert!(ok, "{how:?}: {err}");
+        }
+        for line in std::fs::read_to_string(&member.log).expect("a log").lines() {
+            let entry: Value = serde_json::from_str(line).unwrap_or_else(|e| panic!("{e}: {line}"));
+            assert!(
+                ["level", "ts", "caller", "msg"].iter().all(|name| entry[name].is_string()),
+                "{line}"
+            );
+        }
+    }
+    let member = Member::start(dir.path(), 0, &peers, &clients, &tls);
+    until("a member", || member.has_logged(READY));
+    assert!(text(&run(&plain, &["status"]).stdout).to_lowercase().contains("zab"));
+    let add = |port: u16, more: &[&str]| {
+        let at = format!("--peer-urls=http://127.0.0.1:{port}");
+        ctl(&[&["--endpoints", &plain, "member", "add", "new", &at], more].concat())
+    };
+    assert!(add(ports[2], &[]).0);
+    let (ok, _, err) = add(1, &["--learner"]);
+    assert!(!ok && err.contains("unhealthy cluster"), "{err}");
+}
+
+#[test]
+fn a_member_is_ready_with_a_quorum_that_takes_its_certificate() {
+    let (dir, ports) = (tempfile::tempdir().expect("a folder"), free_ports(4));
+    let peers = [0, 1].map(|n| format!("https://127.0.0.1:{}", ports[n]));
+    let start = |number: usize, names: &str| {
+        let files = [
+            ("cert", "server.pem"),
+            ("key", "server.key"),
+            ("client-cert", "client.pem"),
+            ("client-key", "client.key"),
+            ("trusted-ca", "ca.pem"),
+        ];
+        let mut flags =
+            files.map(|(flag, file)| format!("--peer-{flag}-file={}", pem(file))).to_vec();
+        flags.push(format!("--peer-cert-allowed-cn={names}"));
+        let clients = format!("http://127.0.0.1:{}", ports[2 + number]);
+        Member::start(dir.path(), number, &peers, &clients, &flags)
+    };
+    let (servers, both) = ("synod test server", "synod test server,synod test client");
+    let all = [0, 1].map(|number| start(number, both));
+    until("two members", || all.iter().all(|member| member.has_logged(READY)));
+    drop(all);
+    // They call each other by the other certificate, which is not allowed now.
+    let all = [0, 1].map(|number| start(number, servers));
+    until("refusals", || all.iter().all(|member| member.has_logged("not_allowed")));
+    until("open ports", || all.iter().all(|member| member.has_logged(r#""msg":"listening""#)));
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    assert!(!all.iter().any(|member| member.has_logged(READY)), "ready without a quorum");
+}
