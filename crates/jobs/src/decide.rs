@@ -242,7 +242,8 @@ impl<'a> Begins<'a> {
         self.changes.push(Change::Put(place, encode(&grant), offer.session));
         self.changes.push(Change::Put(key, encode(&record), 0));
         let (job, node, more) = (job.clone(), node.to_owned(), grant.more);
-        self.events.push(Event::Placed { job, task: number, node, more });
+        let near = request.near.clone();
+        self.events.push(Event::Placed { job, task: number, node, more, near });
     }
 
     /// A program that is no job gets what it asks for.

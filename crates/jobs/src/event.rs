@@ -17,6 +17,8 @@ pub enum Event {
         node: String,
         /// What it has there beside cores and memory.
         more: MoreHeld,
+        /// The nodes that have its data.
+        near: Vec<String>,
     },
     /// A task's node was lost.
     Lost {
@@ -263,12 +265,16 @@ fn exactly(more: &MoreHeld) -> String {
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Event::Placed { job, task, node, more } => {
-                let with = exactly(more);
-                write!(
-                    f,
-                    "{job}/{task} gets a place at {node}{with}: the first in the order with room"
-                )
+            Event::Placed { job, task, node, more, near } => {
+                write!(f, "{job}/{task} gets a place at {node}{}: ", exactly(more))?;
+                if near.contains(node) {
+                    return write!(f, "it has the task's data");
+                }
+                write!(f, "the first in the order with room")?;
+                if near.is_empty() {
+                    return Ok(());
+                }
+                write!(f, "; its data are at {}, where it cannot begin now", near.join(", "))
             }
             Event::Granted { owner, node, more } => {
                 let with = exactly(more);

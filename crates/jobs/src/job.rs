@@ -1,6 +1,6 @@
 //! What a user asks for.
 
-use crate::Scaling;
+use crate::{Near, Scaling};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use synod_containers::Resolved;
@@ -57,6 +57,9 @@ pub struct Job {
     /// What it would like of its nodes.
     #[serde(default, skip_serializing_if = "is_usual")]
     pub wishes: Wishes,
+    /// Which nodes have the objects that its tasks read.
+    #[serde(default, skip_serializing_if = "Near::is_empty")]
+    pub near: Near,
     /// So many of its tasks are not asked to make room.
     #[serde(default, skip_serializing_if = "is_none")]
     pub keeps: u32,
@@ -152,6 +155,7 @@ impl Default for Job {
             constraints: Vec::new(),
             more: More::default(),
             wishes: Wishes::default(),
+            near: Near::default(),
             keeps: 0,
             stays: false,
             once: false,

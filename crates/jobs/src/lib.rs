@@ -40,6 +40,7 @@ mod left;
 mod machine;
 mod machine_settings;
 mod measure;
+mod near;
 mod node;
 pub mod output;
 mod records;
@@ -64,6 +65,7 @@ pub use job::{Job, Like, More, Port, TASKS_MAX, TOGETHER_MAX};
 pub use latency::Latency;
 pub use machine_settings::MachineSettings;
 pub use measure::Measure;
+pub use near::{Near, S3_URL};
 pub use node::{NodeSettings, Stop, run_node};
 pub use records::{
     Attempt, End, Grant, JobRecord, Leave, Licences, MoreHeld, Offer, TaskRecord, TaskState,

@@ -240,6 +240,7 @@ impl View {
     pub(crate) fn request(&self, job: &Job, tasks: Vec<u32>, since: u64) -> Request {
         Request {
             job: job.name.clone(),
+            near: tasks.first().map(|task| job.near.of(*task)).unwrap_or_default(),
             tasks,
             needs: job.needs(),
             constraints: job.constraints().into_iter().chain(self.elsewhere()).collect(),
@@ -265,6 +266,7 @@ impl View {
             run_ms: None,
             wishes: Wishes::default(),
             spread: false,
+            near: Vec::new(),
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::serve::{Checked, Instance, Plan, host_of, instance_name};
 use crate::{
     Attempt, End, Event, Grant, Job, JobRecord, Leave, NodeSettings, Offer, TaskRecord, TaskState,
 };
-use crate::{keys, now_ms};
+use crate::{S3_URL, keys, now_ms};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpListener};
@@ -477,6 +477,7 @@ impl Work {
             // Many servers look for it.
             all.insert("PORT".into(), first.to_string());
         }
+        all.extend(job.near.url(&settings.name).map(|url| (S3_URL.into(), url.into())));
         all.extend(job.env.clone());
         all.extend(ports().map(|(port, number)| (port.variable(), number.to_string())));
         if !self.shared.offer().gpus.is_empty() {

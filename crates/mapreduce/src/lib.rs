@@ -28,5 +28,5 @@ pub use key::Keys;
 pub use lines::{Cut, Lines, Pairs, Tabs};
 pub use report::{Counters, Hot, Left, Report, Times, Totals, Upload};
 pub use slow::{Finding, Ran, Summary};
-pub use split::{Packing, Piece, Source, Split, splits};
+pub use split::{MAPS_MAX, Packing, Piece, Source, Split, splits};
 pub use tasks::{Attempt, Kind, TaskId, Tasks, Verdict};

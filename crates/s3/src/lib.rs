@@ -29,6 +29,7 @@ mod expire;
 mod explain;
 mod form;
 mod history;
+mod holders;
 mod host_style;
 mod hub;
 mod image;
@@ -74,6 +75,7 @@ mod xml;
 
 pub use access::Right;
 pub use explain::{Explained, Held, Piece};
+pub use holders::Holders;
 pub use keyspace::{
     ACCESS, Access, Change, Fault, Keyspace, Later, Node, Pair, ROOT, Rights, Snapshot, of_bucket,
 };

@@ -26,7 +26,7 @@ const KEY_BYTES_MAX: usize = 1_024;
 
 /// Parameters that make another operation of a request. Those that are not built must be refused: to
 /// pass them over would do something else than was asked for.
-const OPERATIONS: [&str; 48] = [
+const OPERATIONS: [&str; 49] = [
     "abac",
     "accelerate",
     "acl",
@@ -66,6 +66,7 @@ const OPERATIONS: [&str; 48] = [
     "select",
     "session",
     "synod-explain",
+    "synod-holders",
     "synod-key",
     "synod-scrub",
     "tagging",
@@ -271,6 +272,7 @@ async fn of_object(
         ("DELETE", "") => objects::delete(call).await,
         ("GET", "attributes") => attributes::get(call).await,
         ("GET", "synod-explain") => explain::object(call).await,
+        ("GET", "synod-holders") => crate::holders::answer(call).await,
         ("POST", "uploads") => multipart::create(call).await,
         ("PUT", "uploadId") => multipart::part(call, body, checked).await,
         ("GET", "uploadId") => multipart::parts(call).await,

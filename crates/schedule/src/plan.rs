@@ -55,6 +55,14 @@ pub struct Plan {
     pub reserved: Option<Reservation>,
 }
 
+/// Where a place is looked for.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Reach {
+    /// At the nodes that have the request's data.
+    Near,
+    Anywhere,
+}
+
 /// Decides what begins: the queue with the smallest share for its weight comes next, in it the
 /// greatest priority, then who waits longest. At most so many tasks are placed; the rest waits for
 /// the next turn.
@@ -66,24 +74,28 @@ pub fn plan(state: &State, tasks_max: usize) -> Plan {
     let (mut tasks, mut looks) = (0, 0);
     // Their other tasks fit no better: room only shrinks.
     let mut full: BTreeSet<&str> = BTreeSet::new();
+    let mut placed = vec![false; state.waiting.len()];
     loop {
         let next = queues.iter_mut().filter(|(_, waiting)| !waiting.is_empty());
         // Of equal shares the first by name.
         let Some((_, waiting)) = next.min_by_key(|(queue, _)| shares.order(queue)) else {
             return plan;
         };
-        let Some(number) = waiting.pop_front() else { return plan };
+        let Some((number, reach)) = waiting.pop_front() else { return plan };
         let request = &state.waiting[number];
         let is_one = request.tasks.len() == 1;
-        if is_one && full.contains(&*request.job)
+        if placed[number]
+            || is_one && full.contains(&*request.job)
             || !shares.may_have(&request.queue, &in_all(request))
         {
             continue;
         }
-        if is_one && waits_by_choice(&mut room, &mut plan, number) {
-            continue;
-        }
-        if let Some(spots) = room.fits_now(request) {
+        let spots = match reach {
+            Reach::Near => room.fits_near(request),
+            Reach::Anywhere if is_one && waits_by_choice(&mut room, &mut plan, number) => continue,
+            Reach::Anywhere => room.fits_now(request),
+        };
+        if let Some(spots) = spots {
             tasks += spots.len();
             if tasks > tasks_max && !plan.places.is_empty() {
                 return plan;
@@ -92,6 +104,10 @@ pub fn plan(state: &State, tasks_max: usize) -> Plan {
                 room.place(request, spots).into_iter().unzip();
             holds.iter().for_each(|holds| shares.add(&request.queue, &holds.amounts));
             plan.places.push(Place { request: number, nodes, holds });
+            placed[number] = true;
+            continue;
+        }
+        if reach == Reach::Near {
             continue;
         }
         if is_one {
@@ -150,13 +166,18 @@ fn wait(room: &mut Room<'_>, shares: &Shares<'_>, plan: &mut Plan, number: usize
     }
 }
 
-/// What waits in each queue, by its place in the state, the next one first.
-fn queues(state: &State) -> BTreeMap<&str, VecDeque<usize>> {
-    let mut order: Vec<usize> = (0..state.waiting.len()).collect();
-    order.sort_by_key(|n| (Reverse(state.waiting[*n].priority), state.waiting[*n].since));
-    let mut queues: BTreeMap<&str, VecDeque<usize>> = BTreeMap::new();
-    for number in order {
-        queues.entry(&state.waiting[number].queue).or_default().push_back(number);
+/// What waits in each queue, by its place in the state, the next one first. The tasks of a job wait
+/// equally long: all of them are tried beside their data before any is tried elsewhere.
+fn queues(state: &State) -> BTreeMap<&str, VecDeque<(usize, Reach)>> {
+    let all = 0..state.waiting.len();
+    let near = all.clone().filter(|n| !state.waiting[*n].near.is_empty()).map(|n| (n, Reach::Near));
+    let mut order: Vec<(usize, Reach)> = near.chain(all.map(|n| (n, Reach::Anywhere))).collect();
+    order.sort_by_key(|(n, reach)| {
+        (Reverse(state.waiting[*n].priority), state.waiting[*n].since, *reach)
+    });
+    let mut queues: BTreeMap<&str, VecDeque<(usize, Reach)>> = BTreeMap::new();
+    for (number, reach) in order {
+        queues.entry(&state.waiting[number].queue).or_default().push_back((number, reach));
     }
     queues
 }

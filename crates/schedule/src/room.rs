@@ -118,6 +118,8 @@ pub(crate) struct Room<'a> {
     pub state: &'a State,
     /// The machine of each node.
     pub machine: Vec<usize>,
+    /// The nodes by their names.
+    nodes: BTreeMap<&'a str, usize>,
     pub machines: Vec<Machine<'a>>,
     /// The names of the cluster's licences.
     pub licences: Vec<&'a str>,
@@ -170,9 +172,11 @@ impl<'a> Room<'a> {
         let licences = state.licences.keys().map(|name| &**name).collect();
         let (free, holds) = (whole.clone(), Vec::with_capacity(state.running.len()));
         let of_machine = vec![Vec::new(); machines.len()];
+        let nodes = state.offers.iter().enumerate().map(|(n, offer)| (&*offer.node, n)).collect();
         let mut room = Room {
             state,
             machine,
+            nodes,
             machines,
             licences,
             whole,
@@ -189,19 +193,16 @@ impl<'a> Room<'a> {
                 .map(|r| (r.job.clone(), BTreeMap::new()))
                 .collect(),
         };
-        let nodes: BTreeMap<&str, usize> =
-            state.offers.iter().enumerate().map(|(n, offer)| (&*offer.node, n)).collect();
         for running in &state.running {
-            if let Some(node) =
-                nodes.get(&*running.node).filter(|_| !running.leaving && !running.passing)
-            {
-                room.count(&running.job, *node);
+            let node = room.nodes.get(&*running.node).copied();
+            if let Some(node) = node.filter(|_| !running.leaving && !running.passing) {
+                room.count(&running.job, node);
             }
             let ends_ms = match running.leaving {
                 true => Some(state.now_ms),
                 false => running.ends_ms.map(|ends| ends.max(state.now_ms)),
             };
-            let of_node = nodes.get(&*running.node).map(|node| room.machine[*node]);
+            let of_node = node.map(|node| room.machine[node]);
             match of_node.or_else(|| numbers.get(&*running.machine).copied()) {
                 Some(machine) => {
                     let hold = room.hold_of(machine, running, ends_ms);
@@ -373,10 +374,24 @@ impl<'a> Room<'a> {
 
     /// Where the request fits now without delaying whom room is kept for.
     pub fn fits_now(&self, request: &Request) -> Option<Vec<Spot>> {
+        self.fits_now_at(request, &self.wanted(request))
+    }
+
+    /// The same at the nodes that have its data.
+    pub fn fits_near(&self, request: &Request) -> Option<Vec<Spot>> {
+        let allowed = |node: &usize| {
+            request.constraints.iter().all(|c| c.holds(&self.state.offers[*node].attributes))
+        };
+        let near = request.near.iter().filter_map(|name| self.nodes.get(&**name).copied());
+        let nodes = near.filter(allowed).collect();
+        self.fits_now_at(request, &Wanted { nodes, ..self.wanted(request) })
+    }
+
+    fn fits_now_at(&self, request: &Request, wanted: &Wanted<'_>) -> Option<Vec<Spot>> {
         let ends = self.ends_ms(request);
         let delays = |kept: &&Kept| ends.is_none_or(|ends| ends > kept.at_ms);
         let kept = self.kept.as_ref().filter(delays);
-        self.first_fit(request, &self.wanted(request), &self.free, kept)
+        self.first_fit(request, wanted, &self.free, kept)
     }
 
     /// Whether it fits when nothing else runs.

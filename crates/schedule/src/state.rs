@@ -81,6 +81,9 @@ pub struct Request {
     pub wishes: Wishes,
     /// It goes where the fewest tasks of its job run, so that few are lost with a node.
     pub spread: bool,
+    /// The nodes that have its data, the best first. It takes their room before the other tasks of its
+    /// job do, and does not wait for it.
+    pub near: Vec<String>,
 }
 
 /// A task that has a place.

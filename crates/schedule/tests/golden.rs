@@ -404,6 +404,29 @@ fn what_few_nodes_have_is_left_to_those_who_ask_for_it() {
     assert_eq!(first(likes(is("disk", "ssd"), -50)), "plain");
 }
 
+#[test]
+fn tasks_go_to_their_data_and_no_core_waits_for_that() {
+    let offers = ["a", "b", "c"].map(|name| with(node(name, amounts(1, 1)), &[("node", name)]));
+    let mut state = State { offers: offers.to_vec(), ..State::default() };
+    let task = |near: &[&str]| Request {
+        near: near.iter().map(|name| name.to_string()).collect(),
+        ..request("job", 1, amounts(1, 1))
+    };
+    let places = |state: &State| -> Vec<(usize, usize)> {
+        plan(state, usize::MAX).places.iter().map(|place| (place.request, place.nodes[0])).collect()
+    };
+    // The second leaves b to the fourth, and takes what is left.
+    state.waiting = vec![task(&["c"]), task(&["c"]), task(&["gone"]), task(&["c", "b"])];
+    assert_eq!(places(&state), [(0, 2), (3, 1), (1, 0)]);
+    // A job that has waited longer comes first, wherever the data of others are.
+    state.running = vec![running("x", "a", amounts(1, 1)), running("x", "b", amounts(1, 1))];
+    state.waiting.push(request("earlier", 0, amounts(1, 1)));
+    assert_eq!(places(&state), [(4, 2)]);
+    state.running.clear();
+    state.waiting = vec![Request { constraints: vec![is("node", "b")], ..task(&["c"]) }];
+    assert_eq!(places(&state), [(0, 1)], "a constraint beats data");
+}
+
 fn in_queue(queue: &str, since: u64, cores: u64) -> Request {
     Request { queue: queue.into(), ..request(queue, since, amounts(cores, 0)) }
 }

@@ -67,6 +67,7 @@ fn request(rng: &mut Rng, since: u64) -> Request {
         priority: rng.below(100) as u8,
         since,
         run_ms: (rng.below(2) == 0).then(|| 1 + rng.below(30)),
+        near: (0..rng.below(3)).map(|_| format!("n{}", rng.below(8))).collect(),
         ..Request::default()
     }
 }

@@ -5,6 +5,7 @@ mod drain;
 mod file;
 mod follow;
 mod hold;
+mod near;
 mod nodes;
 mod reach;
 mod show;
@@ -190,7 +191,7 @@ impl JobArgs {
         match self.command {
             JobCommand::Run { what, detach, anyway } => {
                 let view = within(&connect, jobs.view()).await?;
-                let job = what.job(&view)?;
+                let job = near::found(what.job(&view)?).await;
                 if !anyway && let Some(why) = view.why_not(&job).filter(|why| !why.ever) {
                     return Err(show::too_large(&job, &why));
                 }
@@ -206,7 +207,7 @@ impl JobArgs {
             }
             JobCommand::Plan(what) => {
                 let view = within(&connect, jobs.view()).await?;
-                show::plan(&connect, &view, &what.job(&view)?);
+                show::plan(&connect, &view, &near::found(what.job(&view)?).await);
                 Ok(())
             }
             JobCommand::Status { job } => {

@@ -1,6 +1,7 @@
 //! Runs a job on the cluster's nodes: attempts that can begin together are one job of its
 //! scheduler, and each is a task of that.
 
+use super::near::Store;
 use super::node::{FOLDER, NOT_HERE};
 use super::progress::Progress;
 use super::screen::Screen;
@@ -47,6 +48,7 @@ struct Round {
 struct Run<'a> {
     jobs: Jobs,
     job: &'a Prepared,
+    store: Store,
     tasks: Tasks,
     rounds: Vec<Round>,
     screen: &'a Screen,
@@ -64,9 +66,10 @@ pub async fn run(connect: &Connect, job: &Prepared, screen: &Arc<Screen>) -> Res
     if plan.shared.is_none() {
         job.folder.let_in().map_err(|e| Refused::Io(e.to_string()))?;
     }
+    let store = job.buckets.as_ref().map(|buckets| Store::ask(plan, buckets)).unwrap_or_default();
     let tasks = Tasks::of(plan);
     let (progress, begun) = (Progress::default(), Instant::now());
-    let mut run = Run { jobs, job, tasks, rounds: Vec::new(), screen, progress, begun };
+    let mut run = Run { jobs, job, store, tasks, rounds: Vec::new(), screen, progress, begun };
     let view = loop {
         let view = tokio::time::timeout(within, run.jobs.view()).await.map_err(|_| late())?;
         let view = view.map_err(|e| Refused::Io(e.to_string()))?;
@@ -113,7 +116,11 @@ impl Run<'_> {
         synod_jobs::Job {
             name: format!("{}-{run}.{round}", plan.job.name),
             command: command.into_iter().chain([place, round.to_string()]).collect(),
-            env: names.filter_map(|name| own(name)).chain(secret).collect(),
+            env: names
+                .filter_map(|name| own(name))
+                .chain(secret)
+                .chain(self.store.variable())
+                .collect(),
             count,
             // What has failed once comes first: if it always fails, the job ends soon.
             priority: usual.priority + round.min(LATER_MAX) as u8,
@@ -215,7 +222,8 @@ impl Run<'_> {
         }
         let round = self.rounds.len();
         let job = self.scheduled(round, attempts.len() as u32);
-        let job = synod_jobs::Job { constraints, ..job };
+        let near = self.store.near(&self.job.plan, &attempts);
+        let job = synod_jobs::Job { constraints, near, ..job };
         let is_reduce = attempts.iter().any(|attempt| attempt.task.kind == Kind::Reduce);
         let maps = if is_reduce { self.tasks.sorted() } else { Vec::new() };
         let (shared, together) = (self.job.shared.clone(), Together { attempts, maps });

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod file;
+mod near;
 mod node;
 mod progress;
 mod replay;

@@ -1,6 +1,7 @@
 //! `synod mapreduce task`: one attempt of a job on the cluster, on the node that runs it.
 
 use super::VERSION;
+use super::near::turn_to_own_node;
 use super::replay::places;
 use crate::Outcome;
 use std::io::Write;
@@ -67,6 +68,7 @@ pub fn run(place: &str, round: u32) -> Outcome {
         std::process::exit(NOT_HERE)
     };
     let buckets = buckets_for([place]).map_err(|e| e.to_string())?;
+    buckets.iter().for_each(turn_to_own_node);
     let shared = Shared::at(place, buckets.as_ref());
     let Order { mut plan, round, attempt } = match read(&shared, round, number) {
         Ok(order) if order.plan.version == VERSION => order,
@@ -87,7 +89,7 @@ pub fn run(place: &str, round: u32) -> Outcome {
     plan.folder = work.display().to_string();
     shared.fetch(&Folder::at(&work)).map_err(|e| format!("the job's files: {e}"))?;
     let buckets = match buckets {
-        None => buckets_for(places(&plan)).map_err(|e| e.to_string())?,
+        None => buckets_for(places(&plan)).map_err(|e| e.to_string())?.inspect(turn_to_own_node),
         some => some,
     };
     let log = |_, line: &[u8]| {

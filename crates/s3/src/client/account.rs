@@ -68,11 +68,6 @@ impl Account {
             authorities: get(&["AWS_CA_BUNDLE"]).map(PathBuf::from),
         })
     }
-
-    /// `HOST:PORT`
-    pub(super) fn host(&self) -> &str {
-        self.endpoint.split_once("://").map_or(&self.endpoint, |(_, host)| host)
-    }
 }
 
 #[cfg(test)]
@@ -91,10 +86,10 @@ mod tests {
         let with = |more: &[(&'static str, &'static str)]| of(&[&pair[..], more].concat());
         let usual = with(&[("AWS_REGION", "eu-west-1"), ("AWS_ENDPOINT_URL", "")]);
         let usual = usual.expect("an account");
-        assert_eq!(usual.host(), "s3.eu-west-1.amazonaws.com");
+        assert_eq!(usual.endpoint, "https://s3.eu-west-1.amazonaws.com");
         assert_eq!((&*usual.access.secret_key, &usual.token), ("b", &None));
         let own = with(&[("AWS_ENDPOINT_URL", "http://127.0.0.1:9000/")]).expect("an account");
-        assert_eq!((own.host(), &*own.region), ("127.0.0.1:9000", "us-east-1"));
+        assert_eq!((&*own.endpoint, &*own.region), ("http://127.0.0.1:9000", "us-east-1"));
         assert!(of(&pair[..1]).is_err_and(|why| why.contains("synod object key")));
         for bad in ["127.0.0.1:9000", "ftp://x", "http://x/y", "http://"] {
             assert!(

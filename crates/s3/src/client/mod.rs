@@ -7,6 +7,7 @@
 //! - What was uploaded appears when [`Buckets::complete`] says so, whole or not at all.
 
 mod account;
+mod nodes;
 mod objects;
 mod place;
 mod reader;

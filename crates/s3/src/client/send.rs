@@ -14,10 +14,11 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
+use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::runtime::Runtime;
 
@@ -40,6 +41,8 @@ pub struct Buckets(Arc<Shared>);
 
 struct Shared {
     account: Account,
+    /// Where the store is asked: at the first, until that fails. The account's address is among them.
+    addresses: Mutex<VecDeque<String>>,
     http: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
     /// Always there, but when this ends.
     runtime: Option<Runtime>,
@@ -149,12 +152,26 @@ impl Buckets {
             .enable_all()
             .build()
             .map_err(|e| format!("cannot start a runtime for buckets: {e}"))?;
-        Ok(Buckets(Arc::new(Shared { account, http, runtime: Some(runtime) })))
+        let addresses = Mutex::new([account.endpoint.clone()].into());
+        Ok(Buckets(Arc::new(Shared { account, addresses, http, runtime: Some(runtime) })))
     }
 
     /// Who asks, and where.
     pub fn account(&self) -> &Account {
         &self.0.account
+    }
+
+    /// The same store is also at these addresses: one to ask before the account's, and others for when
+    /// that does not answer.
+    pub fn ask_at<'a>(&'a self, first: Option<&'a str>, others: impl Iterator<Item = &'a str>) {
+        let mut addresses = self.0.addresses();
+        addresses.clear();
+        for address in first.into_iter().chain([&*self.0.account.endpoint]).chain(others) {
+            let address = address.trim_end_matches('/').to_owned();
+            if !addresses.contains(&address) {
+                addresses.push_back(address);
+            }
+        }
     }
 
     /// Sends a request; its answer comes through the channel.
@@ -182,16 +199,29 @@ pub(super) fn answer_of(told: &Told) -> io::Result<Response<Bytes>> {
 }
 
 impl Shared {
+    fn addresses(&self) -> MutexGuard<'_, VecDeque<String>> {
+        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Goes on with the next address, unless another request has done so.
+    fn leave(&self, address: &str) {
+        let mut addresses = self.addresses();
+        if addresses[0] == address {
+            addresses.rotate_left(1);
+        }
+    }
+
     async fn send(&self, ask: &Ask) -> io::Result<Response<Bytes>> {
         let mut pause = PAUSE;
         for last in (0..TRIES).rev() {
-            let answer = tokio::time::timeout(ANSWER_WITHIN, self.once(ask)).await;
+            let host = self.addresses()[0].clone();
+            let answer = tokio::time::timeout(ANSWER_WITHIN, self.once(ask, &host)).await;
             let unreached = |why: String| {
                 let why = match why.contains("UnknownIssuer") {
                     true => format!("{why}; AWS_CA_BUNDLE can name the file of its authority"),
                     false => why,
                 };
-                let host = &self.account.endpoint;
+                self.leave(&host);
                 (true, io::Error::other(format!("{}: {host} does not answer: {why}", ask.place)))
             };
             let (again, error) = match answer {
@@ -204,6 +234,10 @@ impl Shared {
                         && xml::read(answer.body(), "Error")
                             .is_ok_and(|told| told.get("Code") == Some("RequestTimeout"));
                     let busy = status == StatusCode::TOO_MANY_REQUESTS || slow;
+                    // Only the account's address is known to be reached from here, so it is worth waiting for.
+                    if again && host != self.account.endpoint {
+                        self.leave(&host);
+                    }
                     (again || busy, refusal(ask, &answer))
                 }
                 Ok(Err(why)) => unreached(why),
@@ -218,7 +252,7 @@ impl Shared {
         Err(io::Error::other("nothing was asked"))
     }
 
-    async fn once(&self, ask: &Ask) -> Result<Response<Bytes>, String> {
+    async fn once(&self, ask: &Ask, address: &str) -> Result<Response<Bytes>, String> {
         let account = &self.account;
         let pairs = ask.query.iter().map(|(name, value)| format!("{name}={}", encode(value)));
         let query = pairs.collect::<Vec<_>>().join("&");
@@ -227,11 +261,12 @@ impl Shared {
         let path = if ask.place.key.is_empty() { path.trim_end_matches('/') } else { &path };
         let request = Request::builder()
             .method(ask.method.clone())
-            .uri(format!("{}{path}{mark}{query}", account.endpoint))
+            .uri(format!("{address}{path}{mark}{query}"))
             .body(());
         let mut head = request.map_err(|e| e.to_string())?.into_parts().0;
         let token = account.token.iter().map(|token| ("x-amz-security-token", token));
-        let own = [(HOST.as_str(), account.host())].into_iter();
+        let host = address.split_once("://").map_or(address, |(_, host)| host);
+        let own = [(HOST.as_str(), host)].into_iter();
         let given = ask.headers.iter().map(|(name, value)| (*name, value));
         for (name, value) in own.chain(token.chain(given).map(|(name, v)| (name, v.as_str()))) {
             let value = HeaderValue::from_str(value).map_err(|e| format!("{name}: {e}"))?;

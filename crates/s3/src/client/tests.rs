@@ -99,3 +99,28 @@ async fn a_refusal_says_what_was_wrong() {
     };
     tokio::task::spawn_blocking(work).await.expect("no panic");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_store_tells_its_nodes_and_who_has_an_object() {
+    let nodes = Nodes::start().await;
+    let (buckets, stranger) = (buckets(&nodes, "secret"), buckets(&nodes, "wrong"));
+    let work = move || {
+        let (object, missing) = (place("s3://b/x"), place("s3://b/missing"));
+        buckets.put(&object, vec![7; 100_000]).expect("it is written");
+        let urls = buckets.nodes(&missing).expect("its nodes");
+        let holders = buckets.holders(&[object.clone(), missing]);
+        let mut held: Vec<(&str, u64)> = holders[0].of(1_000, u64::MAX).collect();
+        held.sort_unstable();
+        assert_eq!(held, urls.keys().map(|name| (&**name, 99_000)).collect::<Vec<_>>());
+        assert_eq!((held.len(), holders[1].of(0, u64::MAX).count()), (3, 0));
+        assert_eq!(stranger.nodes(&object), None);
+        // What answers at the first address is no server of HTTP.
+        let other = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let first = format!("http://{}", other.local_addr().expect("its address"));
+        let closes = std::thread::spawn(move || other.accept().map(drop));
+        buckets.ask_at(Some(&first), urls.values().map(String::as_str));
+        assert_eq!(buckets.get(&object).expect("the next one is asked").len(), 100_000);
+        closes.join().expect("it was asked first").expect("a connection");
+    };
+    tokio::task::spawn_blocking(work).await.expect("it ends well");
+}

@@ -26,6 +26,8 @@ mod locks;
 mod long;
 mod mapreduce;
 mod mapreduce_faults;
+mod mapreduce_hadoop;
+mod mapreduce_objects;
 mod members;
 mod monitor;
 mod objects;

@@ -127,7 +127,7 @@ fn input(folder: &Path, name: &str) {
 }
 
 /// The command that runs one kind where `on` says.
-fn command(folder: &Path, kind: &Kind, (input, out): (&str, &str), on: &str) -> Command {
+pub fn command(folder: &Path, kind: &Kind, (input, out): (&str, &str), on: &str) -> Command {
     let program = |name: &str, script: &str| match script {
         "" => String::new(),
         _ => format!("{name} = [\"sh\", \"-c\", '''{script}''']\n"),

@@ -1,0 +1,68 @@
+//! Finds the nodes that have the objects which a job names, so that its tasks run there.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+use synod_jobs::{Job, Near, Wishes};
+use synod_s3::client::{Account, Buckets, Place};
+
+/// Objects of one job that are asked about.
+const OBJECTS_MAX: usize = 16;
+/// A job does not wait for longer to learn where they are: it runs anywhere then.
+const TOLD_WITHIN: Duration = Duration::from_secs(2);
+
+/// The objects that are named in a job's command and environment: `s3://BUCKET/KEY`.
+fn named(job: &Job) -> Vec<Place> {
+    let words = job.command.iter().chain(job.env.values());
+    let parts = words.flat_map(|word| {
+        // A script for a shell is one word, and so is a key with blanks.
+        let whole = word.starts_with("s3://").then_some(&**word);
+        word.split(|c: char| c.is_whitespace() || "'\"|;&<>()".contains(c)).chain(whole)
+    });
+    let names: BTreeSet<&str> = parts.filter_map(|part| part.get(part.find("s3://")?..)).collect();
+    let places = names.into_iter().filter_map(Place::read);
+    places.filter(|place| !place.key.is_empty()).take(OBJECTS_MAX).collect()
+}
+
+/// Who asks: the job's own account, or else that of who submits it. Amazon's store has no nodes here.
+fn account(job: &Job) -> Option<Account> {
+    let variable = |name: &str| match job.env.contains_key("AWS_ACCESS_KEY_ID") {
+        true => job.env.get(name).cloned(),
+        false => std::env::var(name).ok(),
+    };
+    variable("AWS_ENDPOINT_URL_S3").or_else(|| variable("AWS_ENDPOINT_URL"))?;
+    Account::of(variable).ok()
+}
+
+fn ask(account: Account, objects: &[Place]) -> Option<Near> {
+    let buckets = Buckets::open(account).ok()?;
+    let mut near = Near::new(&buckets.nodes(objects.first()?)?);
+    let holders = buckets.holders(objects);
+    near.add(0, holders.iter().flat_map(|holders| holders.of(0, u64::MAX)));
+    Some(near)
+}
+
+/// The same job with the nodes that have its objects, unless it says itself which nodes it would like.
+pub(super) async fn found(job: Job) -> Job {
+    let objects = named(&job);
+    let asks = !objects.is_empty() && job.wishes == Wishes::default() && !job.stays;
+    let Some(account) = account(&job).filter(|_| asks) else { return job };
+    let (tell, told) = tokio::sync::oneshot::channel();
+    // Nothing waits for this thread if the store does not answer.
+    std::thread::spawn(move || tell.send(ask(account, &objects)));
+    let near = tokio::time::timeout(TOLD_WITHIN, told).await.ok().and_then(Result::ok).flatten();
+    Job { near: near.unwrap_or_default(), ..job }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn objects_are_found_in_words_scripts_and_variables() {
+        let command = ["sh", "-c", "get 's3://b/x'|wc; run --from=s3://b/y s3://b s3://b/x"];
+        let env = [("DATA".to_owned(), "s3://c/a b".to_owned())].into();
+        let job = Job { command: command.map(String::from).into(), env, ..Job::default() };
+        let names: Vec<String> = named(&job).iter().map(Place::to_string).collect();
+        assert_eq!(names, ["s3://b/x", "s3://b/y", "s3://c/a", "s3://c/a b"]);
+    }
+}

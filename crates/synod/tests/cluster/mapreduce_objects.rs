@@ -1,0 +1,82 @@
+//! Jobs that read the cluster's own objects run where the copies are, and need no single node.
+
+use crate::common::{Cluster, output};
+use crate::mapreduce::{Kind, SUM, command, pipeline, until_runs};
+use crate::objects::{Aws, url};
+use serde_json::Value;
+use std::path::Path;
+use std::process::Command;
+
+const SYNOD: &str = env!("CARGO_BIN_EXE_synod");
+/// Each lacks one of four nodes, so any one node lacks about three.
+const OBJECTS: usize = 12;
+
+/// The nodes that have a copy of an object, by a command that has each of them read it.
+fn holders(cluster: &Cluster, object: &str) -> Vec<String> {
+    let words = ["explain", "object", object, "--output", "json", "--endpoints"];
+    let told = output(Path::new(SYNOD), &[&words[..], &[&cluster.endpoints()]].concat());
+    let told: Value = serde_json::from_str(&told.1).unwrap_or_else(|_| panic!("{told:?}"));
+    let copies = told["pieces"][0]["copies"].as_array().expect("copies");
+    copies.iter().map(|copy| copy["node"].as_str().expect("a name").to_owned()).collect()
+}
+
+#[test]
+fn tasks_run_where_their_objects_are_and_outlive_the_node_that_the_job_names() {
+    let mut cluster =
+        Cluster::with_settings(4, &["--jobs", "--listen-s3-urls", "http://127.0.0.1:0"]);
+    let urls: Vec<String> = (0..4).map(|node| url(&cluster, node)).collect();
+    let (aws, folder) = (Aws::of(&cluster), cluster.folder().join("job"));
+    std::fs::create_dir_all(folder.join("in")).expect("a folder");
+    for object in 0..OBJECTS {
+        let text: String = (0..3_000).map(|n| format!("w{} {n:090}\n", n * object % 97)).collect();
+        std::fs::write(folder.join(format!("in/{object:02}")), text).expect("it is written");
+    }
+    aws.s3(&urls[0], &["mb", "s3://work"]);
+    let from = folder.join("in").display().to_string();
+    aws.s3(&urls[0], &["cp", "--recursive", &from, "s3://work/in"]);
+    let name = |object: usize| format!("s3://work/in/{object:02}");
+    let held: Vec<Vec<String>> = (0..OBJECTS).map(|n| holders(&cluster, &name(n))).collect();
+    let endpoints = cluster.endpoints();
+    let signed = |mut command: Command| {
+        command.env("SYNOD_ENDPOINTS", &endpoints).env("TMPDIR", &folder);
+        command.env("AWS_ENDPOINT_URL", &urls[0]).envs(aws.keys.iter().cloned());
+        command
+    };
+
+    let map = "awk '{ print $1 \"\\t1\" }'";
+    let kind = Kind { name: "near", settings: "split = \"400K\"", map, reduce: SUM };
+    let job =
+        |kind: &Kind, out: &str| signed(command(&folder, kind, ("s3://work/in", out), "cluster"));
+    let read = |object: &str| aws.s3(&urls[1], &["cp", object, "-"]);
+    let wanted = String::from_utf8(pipeline(&folder, &kind)).expect("text");
+    let done = job(&kind, "s3://work/out").output().expect("it runs");
+    assert!(done.status.success(), "{done:?}");
+    assert_eq!(read("s3://work/out/part-00000"), wanted);
+    let summary: Value = serde_json::from_str(&read("s3://work/out/_SUCCESS")).expect("JSON");
+    for (object, held) in held.iter().enumerate() {
+        let ran = &summary["done"][object];
+        assert_eq!(ran["input"], name(object));
+        assert!(held.iter().any(|node| ran["times"]["node"] == **node), "{ran}: {held:?}");
+    }
+    let logs: String = (0..4).map(|node| cluster.log(node)).collect();
+    assert!(logs.matches("it has the task's data").count() >= OBJECTS);
+
+    // Any job that names an object; without the object it would get the first node.
+    let object = held.iter().position(|held| !held.contains(&"n0".into())).unwrap_or(0);
+    let mut plain = signed(Command::new(SYNOD));
+    plain.args(["job", "run", "--command", "sh", "-c", "echo $SYNOD_NODE $SYNOD_S3_URL"]);
+    let done = plain.arg(name(object)).output().expect("it runs");
+    let said = String::from_utf8_lossy(&done.stdout);
+    let (node, own) = said.trim().split_once(' ').unwrap_or_else(|| panic!("{done:?}"));
+    assert!(held[object].iter().any(|holder| holder == node), "{said}: {:?}", held[object]);
+    assert_eq!(own, urls[node[1..].parse::<usize>().expect("a node's number")]);
+
+    let slow = Kind { map: format!("sleep 0.5; {map}").leak(), ..kind };
+    let mut again = job(&slow, "s3://work/again");
+    let again = std::thread::spawn(move || again.output().expect("it runs"));
+    until_runs(&cluster);
+    cluster.kill(0);
+    let done = again.join().expect("the job ends");
+    assert!(done.status.success(), "{done:?}");
+    assert_eq!(read("s3://work/again/part-00000"), wanted);
+}
