@@ -20,6 +20,9 @@ const S3: [&str; 3] = ["awscli==1.46.2", "boto3==1.45.5", "awscrt==0.38.0"];
 const PATRONI: [&str; 2] = ["patroni[etcd3]==4.1.5", "psycopg2-binary==2.9.13"];
 /// Spark, in an environment of its own. It needs Java 17.
 const SPARK: &str = "pyspark==4.3.0";
+/// Hadoop's streaming, and its local runner.
+const HADOOP: [&str; 2] =
+    ["org.apache.hadoop:hadoop-streaming:3.4.2", "org.apache.hadoop:hadoop-client:3.4.2"];
 /// Jobs for Hadoop in Python. It wants two modules that later Pythons lack.
 const MRJOB: [&str; 3] =
     ["mrjob==0.7.4", "setuptools==75.8.0", "standard-pipes; python_version >= '3.13'"];
@@ -112,12 +115,13 @@ pub fn etcd_server(root: &Path) -> Result<PathBuf, String> {
     etcd(&dir)
 }
 
-/// Fetches Spark and mrjob, if they are missing; gives the folder.
+/// Fetches Spark, mrjob and Hadoop, if they are missing; gives the folder.
 pub fn batch(root: &Path) -> Result<PathBuf, String> {
     let dir = dir(root);
     std::fs::create_dir_all(&dir).map_err(|e| format!("cannot make {}: {e}", dir.display()))?;
     python(&dir, "spark", &[SPARK])?;
     python(&dir, "mrjob", &MRJOB)?;
+    maven(&dir, "hadoop", &HADOOP)?;
     Ok(dir)
 }
 

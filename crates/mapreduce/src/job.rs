@@ -41,6 +41,12 @@ pub struct Job {
     /// The mapper gets a tab where a line's key ends: at the first such byte, or else at its end.
     #[serde(default)]
     pub pairs: Option<u8>,
+    /// The mapper gets before each line where that begins in its file, and a tab.
+    #[serde(default)]
+    pub offsets: bool,
+    /// Each map task reads so many lines. 0: splits go by their bytes.
+    #[serde(default)]
+    pub lines_each: u32,
     /// The mapper begins anew for each file, also if a task reads several.
     #[serde(default)]
     pub per_file: bool,
@@ -64,6 +70,8 @@ impl Default for Job {
             memory: 512 << 20,
             split: 0,
             pairs: None,
+            offsets: false,
+            lines_each: 0,
             per_file: false,
             skip_bad: 0,
         }

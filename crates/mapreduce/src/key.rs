@@ -16,13 +16,22 @@ pub struct Keys {
     pub inner: u8,
     /// The reducer is chosen by these fields; by the whole key if there are none.
     pub partition: Vec<Field>,
+    /// Without such fields the key counts as a text of Java, in UTF-16, and not by its bytes.
+    pub as_text: bool,
     /// Lines are sorted by these fields; by the bytes of the key if there are none.
     pub order: Vec<Field>,
 }
 
 impl Default for Keys {
     fn default() -> Keys {
-        Keys { separator: b'\t', fields: 1, inner: b'\t', partition: vec![], order: vec![] }
+        Keys {
+            separator: b'\t',
+            fields: 1,
+            inner: b'\t',
+            partition: vec![],
+            as_text: false,
+            order: vec![],
+        }
     }
 }
 
@@ -63,12 +72,23 @@ impl Keys {
         (line, &[])
     }
 
+    /// The same for a line of the combiner, which gets a tab behind each key whatever the separator is.
+    pub fn cut_combined<'a>(&self, line: &'a [u8]) -> (&'a [u8], &'a [u8]) {
+        match memchr(b'\t', line).filter(|_| self.separator != b'\t') {
+            Some(end) => (&line[..end], &line[end + 1..]),
+            None => self.cut(line),
+        }
+    }
+
     /// The number of the reducer that gets this key.
     pub fn part(&self, key: &[u8], reduces: u32) -> u32 {
         if reduces < 2 {
             return 0;
         }
         let hash = match &self.partition[..] {
+            [] if self.as_text => String::from_utf8_lossy(key)
+                .encode_utf16()
+                .fold(0, |hash: i32, unit| hash.wrapping_mul(31).wrapping_add(unit.into())),
             [] => hash(1, key),
             fields => fields.iter().fold(0, |sum, field| {
                 field.of(key, self.inner).map_or(sum, |bytes| hash(sum, bytes))
@@ -102,6 +122,7 @@ mod tests {
         (keys.separator, keys.fields) = (b'.', 2);
         assert_eq!(cut(&keys, "11.12.1.2"), ["11.12", "1.2"]);
         assert_eq!(cut(&keys, "11.12"), ["11.12", ""]);
+        assert_eq!(keys.cut_combined(b"11.12\t1.2"), keys.cut_combined(b"11.12.1.2"));
     }
 
     /// By hand: 31 + 97 = 128; 31 * 128 + 98 = 4066; a byte of 0xc3 is -61.
@@ -113,6 +134,8 @@ mod tests {
         assert_eq!(keys.part(b"ab", 10_000), 4_066);
         assert_eq!(keys.part(b"\xc3", 1 << 30), ((31 - 61) & i32::MAX) as u32 % (1 << 30));
         assert_eq!(keys.part(b"anything", 1), 0);
+        keys.as_text = true;
+        assert_eq!(keys.part("aé".as_bytes(), 10_000), 31 * 97 + 0xe9);
         // By fields it begins with 0.
         keys.partition_by("-k2,2").expect("fields");
         assert_eq!(keys.part(b"x\ta\ty", 1_000), 97);

@@ -127,6 +127,8 @@ pub struct Cut {
     after_cr: bool,
     /// The last line has no end yet.
     open: bool,
+    /// The file has begun with a mark.
+    marked: bool,
 }
 
 impl Cut {
@@ -134,7 +136,7 @@ impl Cut {
     pub fn new(start: u64, end: u64) -> Cut {
         // The byte before says whether a line begins here.
         let place = if start == 0 { Place::Within } else { Place::Before };
-        Cut { at: start.saturating_sub(1), end, place, after_cr: false, open: false }
+        Cut { at: start.saturating_sub(1), end, place, after_cr: false, open: false, marked: false }
     }
 
     /// Where in the file it goes on.
@@ -146,13 +148,27 @@ impl Cut {
     /// The first piece of a file has three bytes at least, if the file has.
     pub fn take(&mut self, mut bytes: &[u8], out: &mut Vec<u8>) -> bool {
         if self.at == 0 && self.place == Place::Within && bytes.starts_with(MARK) {
-            bytes = self.skip(bytes, MARK.len());
+            (bytes, self.marked) = (self.skip(bytes, MARK.len()), true);
             if self.at >= self.end {
                 self.place = Place::Last;
             }
         }
         while !bytes.is_empty() && self.place != Place::Done {
             bytes = self.step(bytes, out);
+        }
+        self.place != Place::Done
+    }
+
+    /// The same with each line's place in the file before it, and a tab.
+    pub fn take_with_offsets(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> bool {
+        for line in bytes.split_inclusive(|byte| matches!(byte, b'\r' | b'\n')) {
+            let (begins, from) = ((!self.open).then_some(self.at), out.len());
+            self.take(line, out);
+            // The first line begins before its mark.
+            let first = |at: u64| if self.marked && at <= MARK.len() as u64 { 0 } else { at };
+            if let Some(at) = begins.filter(|_| out.len() > from) {
+                out.splice(from..from, format!("{}\t", first(at)).into_bytes());
+            }
         }
         self.place != Place::Done
     }
@@ -347,6 +363,25 @@ mod tests {
                 cut.finish(&mut all);
             }
             prop_assert_eq!(all, joined(&naive(&text), |_| b"\n"));
+        }
+
+        #[test]
+        fn offsets_are_where_lines_begin(text in texts(), size in 1..9u64, piece in 3..7usize) {
+            let (mut all, whole) = (Vec::new(), text.len() as u64);
+            for start in (0..whole).step_by(size as usize) {
+                let mut cut = Cut::new(start, (start + size).min(whole));
+                for bytes in text[cut.at() as usize..].chunks(piece) {
+                    cut.take_with_offsets(bytes, &mut all);
+                }
+                cut.finish(&mut all);
+            }
+            let begins = |at: &usize| match text[..*at].last() {
+                Some(b'\r') => text[*at] != b'\n',
+                last => last.is_none_or(|last| *last == b'\n'),
+            };
+            let lines = (0..text.len()).filter(begins).zip(naive(&text));
+            let line = |(at, line): (usize, Vec<u8>)| [format!("{at}\t").into_bytes(), line].concat();
+            prop_assert_eq!(all, joined(&lines.map(line).collect::<Vec<_>>(), |_| b"\n"));
         }
 
         #[test]

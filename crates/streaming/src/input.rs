@@ -74,6 +74,8 @@ fn unpacked<'a>(path: &str, file: impl Read + 'a) -> io::Result<Box<dyn Read + '
 struct Pieces<'a> {
     /// Hears how many bytes of the files were read.
     seen: &'a dyn Fn(u64),
+    /// Each line has its place in its file before it.
+    offsets: bool,
     /// Gets the lines.
     to: &'a mut dyn FnMut(&[u8]) -> Result<(), Halt>,
     buffer: Vec<u8>,
@@ -98,7 +100,8 @@ impl Pieces<'_> {
         let mut file = unpacked(&piece.path, file).map_err(failed)?;
         loop {
             let count = fill(&mut file, &mut self.buffer).map_err(failed)?;
-            let more = cut.take(&self.buffer[..count], &mut self.lines);
+            let take = if self.offsets { Cut::take_with_offsets } else { Cut::take };
+            let more = take(&mut cut, &self.buffer[..count], &mut self.lines);
             if count == 0 {
                 cut.finish(&mut self.lines);
             }
@@ -119,15 +122,16 @@ impl Pieces<'_> {
     }
 }
 
-/// Gives all lines of these parts of files to `to`, with LF, in pieces. `seen` hears how many bytes of the files
-/// were read.
+/// Gives all lines of these parts of files to `to`, with LF, in pieces; with `offsets`, each behind its place
+/// in its file and a tab. `seen` hears how many bytes of the files were read.
 pub fn read(
     pieces: &[Piece],
+    offsets: bool,
     buckets: Option<&Buckets>,
     seen: &dyn Fn(u64),
     to: &mut dyn FnMut(&[u8]) -> Result<(), Halt>,
 ) -> Result<(), Halt> {
-    let mut all = Pieces { seen, to, buffer: vec![0; READ], lines: Vec::new() };
+    let mut all = Pieces { seen, offsets, to, buffer: vec![0; READ], lines: Vec::new() };
     let (mut next, mut ahead) = (pieces.iter(), VecDeque::new());
     loop {
         ahead.extend(next.by_ref().take(AHEAD - ahead.len()).map(|p| (p, open(p, buckets))));
@@ -143,7 +147,7 @@ pub fn lines_of(piece: &Piece, buckets: Option<&Buckets>) -> Option<u64> {
         lines += memchr::memchr_iter(b'\n', bytes).count() as u64;
         Ok(())
     };
-    read(std::slice::from_ref(piece), buckets, &|_| {}, &mut count).ok()?;
+    read(std::slice::from_ref(piece), false, buckets, &|_| {}, &mut count).ok()?;
     Some(lines)
 }
 

@@ -17,6 +17,7 @@
 //! ignore `SIGPIPE`, as Rust does by itself.
 
 mod access;
+mod batches;
 mod feed;
 mod folder;
 mod input;

@@ -1,5 +1,6 @@
 //! Makes a plan: finds the input, takes the output's place, and puts the job's files there.
 
+use crate::batches::batches;
 use crate::folder::{Folder, TEMPORARY};
 use crate::output::take;
 use crate::shared::Shared;
@@ -123,7 +124,10 @@ pub fn prepare(wanted: &Wanted, version: &str) -> Result<Prepared, Refused> {
     let sources = sources(wanted, buckets.as_ref())?;
     let files = files(wanted)?;
     let per_file = wanted.job.per_file || asks_its_file(wanted, files.values());
-    let splits = splits(&sources, wanted.job.split, per_file).map_err(Refused::Input)?;
+    let splits = match wanted.job.lines_each {
+        0 => splits(&sources, wanted.job.split, per_file).map_err(Refused::Input)?,
+        lines => batches(&sources, lines, buckets.as_ref())?,
+    };
     let output = take(wanted, buckets.as_ref())?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     let id = format!("job_{now}_{:04}", std::process::id() % 10_000);

@@ -182,10 +182,10 @@ fn combined(sorter: &mut Sorter, buffer: &mut Buffer, combine: Combine) -> Resul
     };
     let mut lines = Lines::default();
     combine(&feed, &mut |bytes| {
-        add(&mut lines, bytes, "combiner", &mut |line| sorter.add(line).map_err(sorting))
+        add(&mut lines, bytes, "combiner", &mut |line| sorter.add_combined(line).map_err(sorting))
     })?;
     if let Some(line) = lines.last_line() {
-        sorter.add(line).map_err(sorting)?;
+        sorter.add_combined(line).map_err(sorting)?;
     }
     buffer.clear();
     Ok(())

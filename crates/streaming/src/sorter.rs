@@ -61,7 +61,10 @@ impl Buffer {
     /// Adds a line without its end. It has a tab between key and value then, also if it had none.
     /// How many bytes it has.
     pub fn add(&mut self, line: &[u8]) -> usize {
-        let (key, value) = self.keys.cut(line);
+        self.add_pair(self.keys.cut(line))
+    }
+
+    fn add_pair(&mut self, (key, value): (&[u8], &[u8])) -> usize {
         let (part, at) = (self.keys.part(key, self.reduces), self.bytes.len());
         self.bytes.extend_from_slice(&[0; LENGTHS]);
         self.keys.rank(key, &mut self.bytes);
@@ -136,11 +139,20 @@ impl Sorter {
 
     /// Adds a line without its end.
     pub fn add(&mut self, line: &[u8]) -> io::Result<()> {
+        self.add_pair(line, self.buffer.keys.cut(line))
+    }
+
+    /// The same for a line that the combiner has printed.
+    pub fn add_combined(&mut self, line: &[u8]) -> io::Result<()> {
+        self.add_pair(line, self.buffer.keys.cut_combined(line))
+    }
+
+    fn add_pair(&mut self, line: &[u8], pair: (&[u8], &[u8])) -> io::Result<()> {
         if self.buffer.is_full_for(line) {
             self.spill()?;
         }
         self.lines += 1;
-        self.bytes += self.buffer.add(line) as u64;
+        self.bytes += self.buffer.add_pair(pair) as u64;
         Ok(())
     }
 

@@ -189,11 +189,11 @@ impl Source<'_> {
         };
         if task.kind == Kind::Map {
             let Some(separator) = plan.job.pairs else {
-                return input::read(self.pieces, self.site.buckets, &seen, to);
+                return input::read(self.pieces, plan.job.offsets, self.site.buckets, &seen, to);
             };
             let mut pairs = Pairs::new(separator);
             let to = &mut |lines: &[u8]| pairs.take(lines, to);
-            return input::read(self.pieces, self.site.buckets, &seen, to);
+            return input::read(self.pieces, false, self.site.buckets, &seen, to);
         }
         let (maps, groups) = (self.own.join("maps"), self.own.join("groups"));
         let made = fs::create_dir(&maps).and_then(|()| fs::create_dir(&groups)).map_err(at(&maps));

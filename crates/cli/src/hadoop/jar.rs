@@ -1,24 +1,33 @@
 //! `hadoop jar hadoop-streaming.jar ...`: streaming's flags and settings, as a job of
 //! `synod mapreduce`.
 
-use super::{local, paths};
+use super::{local, paths, root};
 use crate::Outcome;
 use crate::client::Connect;
 use crate::mapreduce::{Back, Voice, end, job_name, log_line, start};
 use clap::{Args, FromArgMatches};
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 use synod_mapreduce::{Job, words};
 use synod_streaming::{Refused, Wanted};
 
 /// Settings that change what a job reads or writes and are not built, with the values that change
 /// nothing: Hadoop's defaults.
-const FIXED: [(&str, &[&str]); 31] = [
+const FIXED: [(&str, &[&str]); 39] = [
     ("stream.map.input", &["text"]),
     ("stream.map.output", &["text"]),
     ("stream.reduce.input", &["text"]),
     ("stream.reduce.output", &["text"]),
     ("stream.non.zero.exit.is.failure", &["true"]),
-    ("stream.map.input.ignoreKey", &["true"]),
+    ("stream.map.streamprocessor", &[]),
+    ("stream.combine.streamprocessor", &[]),
+    ("stream.reduce.streamprocessor", &[]),
+    ("stream.addenvironment", &[""]),
+    ("mapred.mapper.class", &["org.apache.hadoop.mapred.lib.IdentityMapper"]),
+    ("mapred.combiner.class", &[]),
+    ("mapred.reducer.class", &["org.apache.hadoop.mapred.lib.IdentityReducer"]),
+    ("mapreduce.job.output.group.comparator.class", &[]),
+    ("mapred.output.value.groupfn.class", &[]),
     ("stream.map.input.field.separator", &["\t"]),
     ("stream.reduce.input.field.separator", &["\t"]),
     ("stream.reduce.output.field.separator", &["\t"]),
@@ -48,11 +57,18 @@ const FIXED: [(&str, &[&str]); 31] = [
 ];
 /// The input format whose mappers get keys and values.
 const KEY_VALUE: &str = "KeyValueTextInputFormat";
-/// Names of classes that do what is done without them.
-const USUAL: [&str; 8] = [
+/// The one that gives each mapper so many lines.
+const LINES: &str = "NLineInputFormat";
+/// The one without which a mapper gets the lines alone.
+const TEXT: &str = "TextInputFormat";
+/// Whether the mapper gets the lines without their keys.
+const NO_KEYS: &str = "stream.map.input.ignoreKey";
+/// Names of classes whose work is built in.
+const USUAL: [&str; 9] = [
     "IdentityMapper",
     "IdentityReducer",
-    "TextInputFormat",
+    TEXT,
+    LINES,
     "CombineTextInputFormat",
     KEY_VALUE,
     "TextOutputFormat",
@@ -60,7 +76,7 @@ const USUAL: [&str; 8] = [
     "KeyFieldBasedPartitioner",
 ];
 
-/// What ends its keys.
+/// What ends the keys of [`KEY_VALUE`].
 const PAIRS: [&str; 2] = [
     "mapreduce.input.keyvaluelinerecordreader.key.value.separator",
     "key.value.separator.in.input.line",
@@ -242,7 +258,42 @@ impl Typed {
             ];
             let first = self.setting(&["num.key.fields.for.partition"]).map(|n| format!("-k1,{n}"));
             let options = first.or(self.setting(&options).map(str::to_owned));
-            job.keys.partition_by(options.as_deref().unwrap_or("-k1"))?;
+            job.keys.partition_by(&options.unwrap_or_default())?;
+            job.keys.as_text = true;
+        }
+        Ok(())
+    }
+
+    /// Whether a setting is true, by the first of its names that is there.
+    fn is(&self, names: &[&str]) -> Option<bool> {
+        self.setting(names).map(|value| value.trim().eq_ignore_ascii_case("true"))
+    }
+
+    /// What the mapper gets. The keys of all formats but one are the places of the lines in their files.
+    fn format(&self, job: &mut Job) -> Result<(), String> {
+        self.last("outputformat").map(|class| self.class(class)).transpose()?;
+        let format = self.class(self.last("inputformat").unwrap_or(TEXT))?;
+        let with_keys = !self.is(&[NO_KEYS]).unwrap_or(format == TEXT);
+        if format == LINES {
+            let each = [
+                "mapreduce.input.lineinputformat.linespermap",
+                "mapred.line.input.format.linespermap",
+            ];
+            job.lines_each = self.number::<NonZeroU32>(&each, NonZeroU32::MIN)?.get();
+        }
+        if format == KEY_VALUE {
+            if !with_keys && !job.mapper.is_empty() {
+                return Err(format!("-D {NO_KEYS}=true is not built for {KEY_VALUE}"));
+            }
+            job.pairs = Some(self.separator(&PAIRS)?);
+        } else if !job.mapper.is_empty() {
+            job.offsets = with_keys;
+        } else if job.reducer.is_empty() {
+            return Err(
+                "without a program as -mapper, Hadoop writes each line behind its place in the \
+                        file, which is not built; -mapper cat passes the lines as they are"
+                    .into(),
+            );
         }
         Ok(())
     }
@@ -279,14 +330,9 @@ impl Typed {
                 count.parse().map_err(|_| format!("{count:?} is no number of reducers"))?;
         }
         match self.last("reducer") {
-            Some("NONE") => job.reduces = 0,
+            Some("NONE") => (job.reduces, job.combiner) = (0, Vec::new()),
             _ if job.reduces == 0 => job.combiner.clear(),
             _ => job.reducer = self.program("reducer")?,
-        }
-        for class in ["inputformat", "outputformat"].into_iter().filter_map(|f| self.last(f)) {
-            if self.class(class)? == KEY_VALUE {
-                job.pairs = Some(self.separator(&PAIRS)?);
-            }
         }
         self.keys(&mut job)?;
         // Programs find every setting in their environment.
@@ -294,6 +340,8 @@ impl Typed {
         let settings = self.settings.iter();
         job.env =
             settings.map(|(n, value)| (n.chars().map(plain).collect(), value.clone())).collect();
+        // A program that calls `hadoop fs` has another home than who starts the job.
+        job.env.extend(root().to_str().map(|root| ("SYNOD_HDFS".into(), root.into())));
         for variable in self.all("cmdenv") {
             let (name, value) = variable.split_once('=').unwrap_or((variable, ""));
             job.env.insert(name.into(), value.into());
@@ -311,11 +359,13 @@ impl Typed {
         if input.is_empty() {
             return Err("-input is missing".into());
         }
+        self.format(&mut job)?;
+        let recursive =
+            ["mapreduce.input.fileinputformat.input.dir.recursive", "mapred.input.dir.recursive"];
         Ok(Wanted {
             job,
             input,
-            recursive: self.setting(&["mapreduce.input.fileinputformat.input.dir.recursive"])
-                == Some("true"),
+            recursive: self.is(&recursive) == Some(true),
             output: local(output.ok_or("-output is missing")?)?,
             files: files.map(local).collect::<Result<_, _>>()?,
             base: std::env::current_dir().map_err(|e| format!("this folder: {e}"))?,

@@ -115,6 +115,8 @@ fn parse(text: &str, file: &str, back: &Back) -> Result<Wanted, String> {
         split: size(wanted.split, usual.split)?,
         per_file: wanted.per_file,
         pairs: usual.pairs,
+        offsets: usual.offsets,
+        lines_each: usual.lines_each,
         skip_bad: wanted.skip_bad.unwrap_or(usual.skip_bad),
     };
     if job.skip_bad > 0 && matches!(back, Back::Spark(_)) {

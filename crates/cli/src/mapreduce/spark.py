@@ -20,6 +20,7 @@ import threading
 import time
 from collections import deque
 from io import BufferedReader
+from itertools import chain
 from typing import Any, BinaryIO, Callable, Iterable, Iterator
 
 from buckets import Buckets, Object
@@ -51,6 +52,7 @@ class Keys:
         self.separator, self.inner = bytes([keys["separator"]]), bytes([keys["inner"]])
         self.fields: int = keys["fields"]
         self.partition: list[dict[str, Any]] = keys["partition"]
+        self.as_text: bool = keys["as_text"]
         self.order: list[dict[str, Any]] = keys["order"]
         self.known: dict[bytes, int] = {}
 
@@ -71,8 +73,11 @@ class Keys:
         if (part := self.known.get(key)) is not None:
             return part
         value, hashed = (0, self.chosen(key)) if self.partition else (1, key)
-        for byte in hashed:
-            value = (31 * value + (byte if byte < 128 else byte - 256)) & 0xFFFFFFFF
+        units = memoryview(hashed).cast("b").tolist()
+        if self.as_text and not self.partition:
+            value, units = 0, memoryview(key.decode(errors="replace").encode("utf-16")[2:]).cast("H").tolist()
+        for unit in units:
+            value = (31 * value + unit) & 0xFFFFFFFF
         if len(self.known) == KEYS_KNOWN:
             self.known.clear()
         part = self.known[key] = (value & 0x7FFFFFFF) % self.reduces
@@ -219,17 +224,20 @@ def opened(plan: Plan, piece: dict[str, Any], ahead: int) -> BinaryIO:
     return BufferedReader(Object(plan["buckets"], path, piece.get("tag")), ahead)
 
 
-def bytes_of(plan: Plan, piece: dict[str, Any]) -> Iterator[bytes]:
-    """The bytes of the lines that begin in a part of a file."""
+def bytes_of(plan: Plan, piece: dict[str, Any], begin: Callable[[int], None] = lambda _: None) -> Iterator[bytes]:
+    """The bytes of the lines that begin in a part of a file. `begin` hears first where they are in it."""
     path: str = piece["path"]
     if path.endswith((".gz", ".bz2", ".zst")):
         with opened(plan, piece, AHEAD) as file:
             pieces = whole_file(path, file)
-            yield next(pieces, b"").removeprefix(MARK)
+            first = next(pieces, b"")
+            begin(len(MARK) if first.startswith(MARK) else 0)
+            yield first.removeprefix(MARK)
             yield from pieces
         return
     with opened(plan, piece, READ) as file:
         at, end = line_from(file, piece["start"]), line_from(file, piece["end"])
+    begin(at)
     with opened(plan, piece, AHEAD) as file:
         file.seek(at)
         while at < end and (text := file.read(min(READ, end - at))):
@@ -237,11 +245,24 @@ def bytes_of(plan: Plan, piece: dict[str, Any]) -> Iterator[bytes]:
             yield text
 
 
+def with_offsets(plan: Plan, piece: dict[str, Any]) -> Iterator[bytes]:
+    """The lines of a part of a file, each behind its place in the file and a tab."""
+    begins: list[int] = []
+    # The first line of a file begins before its mark.
+    rest, read, first = b"", 0, piece["start"] == 0
+    for text in chain(bytes_of(plan, piece, begins.append), [b""]):
+        lines = (rest + text).splitlines(keepends=True)
+        rest = lines.pop() if text else b""
+        for line in lines:
+            yield b"%d\t%s\n" % (0 if first else begins[0] + read, line.rstrip(b"\r\n"))
+            read, first = read + len(line), False
+
+
 def read_split(plan: Plan, split: list[dict[str, Any]]) -> Iterator[bytes]:
     """The lines of a split, with LF, in pieces."""
     for piece in split:
         last = b"\n"
-        for text in with_lf(bytes_of(plan, piece)):
+        for text in with_offsets(plan, piece) if plan["job"]["offsets"] else with_lf(bytes_of(plan, piece)):
             yield text
             last = text[-1:]
         if last != b"\n":

@@ -1,0 +1,155 @@
+//! Hadoop is the judge: its local runner and Synod get the same words and the same input, and write the
+//! same files. The jobs are those of `hadoop/jobs.txt`, and the examples that come with mrjob.
+//!
+//! With `SYNOD_KINDS=all` in the environment all of them run, and also on a cluster and on Spark.
+
+use crate::common::{Cluster, peers};
+use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+const SYNOD: &str = env!("CARGO_BIN_EXE_synod");
+const JOBS: &str = include_str!("hadoop/jobs.txt");
+const SORTED: &str = "-D mapreduce.job.output.key.comparator.class=\
+                      org.apache.hadoop.mapreduce.lib.partition.KeyFieldBasedComparator";
+const PARTED: &str = "-partitioner org.apache.hadoop.mapred.lib.KeyFieldBasedPartitioner";
+/// The jobs that run on a cluster and on Spark in any case.
+const EVERYWHERE: [&str; 2] = ["no-options", "lines-each"];
+/// The examples of mrjob that are made of streaming steps and always print the same, with their flags. The
+/// first two run in any case.
+const EXAMPLES: [&str; 9] = [
+    "mr_most_used_word.py",
+    // It adds floats in the order of a key's values, and prints in the order of a set.
+    "mr_text_classifier.py -D stream.num.map.output.key.fields=2 --cmdenv PYTHONHASHSEED=0",
+    "mr_count_lines_right.py",
+    "mr_grep.py -e the",
+    "mr_log_sampler.py --sample-size 100000",
+    "mr_next_word_stats.py",
+    "mr_wc.py",
+    "mr_word_freq_count.py",
+    "mr_words_containing_u_freq_count.py",
+];
+
+fn is_all() -> bool {
+    std::env::var("SYNOD_KINDS").is_ok_and(|kinds| kinds == "all")
+}
+
+/// A cluster that runs jobs, and the folder in which they are started.
+struct Bench {
+    cluster: Cluster,
+    folder: PathBuf,
+}
+
+impl Bench {
+    fn new() -> Bench {
+        let cluster = Cluster::with_settings(if is_all() { 3 } else { 1 }, &["--jobs"]);
+        let folder = cluster.folder().join("jobs");
+        std::fs::create_dir(&folder).expect("a folder");
+        Bench { cluster, folder }
+    }
+
+    fn try_shell(&self, script: &str) -> Output {
+        let (peers, own) =
+            (peers(), Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/hadoop"));
+        let path = std::env::var("PATH").unwrap_or_default();
+        let path = format!("{0}/spark/bin:{path}", peers.display());
+        let java = format!("java -XX:TieredStopAtLevel=1 -cp {}/hadoop/lib/*:.", peers.display());
+        let mut shell = Command::new("sh");
+        shell.args(["-c", script]).current_dir(&self.folder).env("LC_ALL", "C.UTF-8");
+        shell.envs([("PATH", &*path), ("JAVA", &java), ("SYNOD", SYNOD)]);
+        shell.envs([("FILES", "-files course.py"), ("SORTED", SORTED), ("PARTED", PARTED)]);
+        shell.env("OWN", own).env("PEERS", peers).env("SYNOD_HDFS", self.folder.join("hdfs"));
+        shell.env("SYNOD_ENDPOINTS", self.cluster.endpoints()).output().expect("a shell")
+    }
+
+    fn shell(&self, script: &str) -> Vec<u8> {
+        let done = self.try_shell(script);
+        assert!(done.status.success(), "{script}\n{}", String::from_utf8_lossy(&done.stderr));
+        done.stdout
+    }
+
+    /// The files of an output, but for marks and checksums.
+    fn parts(&self, output: &str) -> BTreeMap<String, String> {
+        let files = std::fs::read_dir(self.folder.join(output)).expect("an output").flatten();
+        let files =
+            files.map(|file| (file.file_name().into_string().expect("a name"), file.path()));
+        let parts = files.filter(|(name, _)| !name.starts_with(['_', '.']));
+        parts.map(|(name, path)| (name, std::fs::read_to_string(path).expect("text"))).collect()
+    }
+}
+
+fn back_ends(everywhere: bool) -> &'static [&'static str] {
+    if everywhere || is_all() { &["local", "cluster", "spark:local[2]"] } else { &["local"] }
+}
+
+#[test]
+fn jobs_write_the_files_that_hadoop_writes_or_are_refused_by_name() {
+    let bench = Bench::new();
+    bench.shell("cp $OWN/course.py . && python3 course.py inputs");
+    let jobs =
+        JOBS.lines().filter(|line| !line.starts_with('#')).filter_map(|l| l.split_once(": "));
+    let (refused, taken): (Vec<_>, Vec<_>) = jobs.partition(|(_, words)| words.contains(" => "));
+    let all: Vec<String> =
+        taken.iter().map(|(name, words)| format!("{words} -output hadoop/{name} ::")).collect();
+    bench.shell(&format!("$JAVA $OWN/Jobs.java {}", all.join(" ")));
+    let mut others = Vec::new();
+    for (name, words) in &taken {
+        let wanted = bench.parts(&format!("hadoop/{name}"));
+        assert_eq!(wanted.values().all(String::is_empty), *name == "empty", "{name}");
+        for (number, on) in back_ends(EVERYWHERE.contains(name)).iter().enumerate() {
+            let output = format!("{name}.{number}");
+            bench
+                .shell(&format!("$SYNOD hadoop jar x -D 'synod.on={on}' {words} -output {output}"));
+            if bench.parts(&output) != wanted {
+                others.push(format!("{name} on {on}"));
+            }
+        }
+    }
+    assert!(others.is_empty(), "these differ from Hadoop's: {others:?}");
+    for (name, line) in &refused {
+        let (words, wanted) = line.split_once(" => ").expect("what is said");
+        let done = bench.try_shell(&format!("$SYNOD hadoop jar x {words} -output {name}"));
+        let said = String::from_utf8_lossy(&done.stderr);
+        assert!(done.status.code() == Some(3) && said.contains(wanted), "{name}: {said}");
+    }
+    println!("{} jobs are equal, {} are refused", taken.len(), refused.len());
+}
+
+#[test]
+fn examples_of_mrjob_print_what_they_print_with_hadoop() {
+    let bench = Bench::new();
+    // Synod moves the files for Hadoop, too: each start of Java takes seconds.
+    let judge = format!(
+        "#!/bin/sh\n[ $1 = jar ] || exec {SYNOD} hadoop \"$@\"\nshift 2\nexec $JAVA Jobs \"$@\" ::\n"
+    );
+    std::fs::write(bench.folder.join("judge"), judge).expect("it is written");
+    std::fs::set_permissions(bench.folder.join("judge"), PermissionsExt::from_mode(0o755))
+        .expect("it may be run");
+    bench.shell(
+        "javac -cp \"$PEERS/hadoop/lib/*\" -d . $OWN/Jobs.java && ln -s $SYNOD hadoop && touch any.jar \
+         && cp -r $PEERS/mrjob/lib/*/site-packages/mrjob/examples .",
+    );
+    for (number, example) in EXAMPLES.iter().enumerate().take(if is_all() { usize::MAX } else { 2 })
+    {
+        let lines = |how: &str| {
+            let python = "$PEERS/mrjob/bin/python3";
+            let printed = bench.shell(&format!(
+                "{python} examples/{example} --no-conf -r hadoop --hadoop-streaming-jar any.jar \
+                 --python-bin {python} --no-bootstrap-mrjob --no-read-logs {how} examples/docs-to-classify/*"
+            ));
+            let printed = String::from_utf8(printed).expect("text");
+            let mut lines: Vec<String> = printed.lines().map(str::to_owned).collect();
+            lines.sort();
+            lines
+        };
+        let wanted = lines("--hadoop-bin $PWD/judge --hadoop-tmp-dir file://$PWD/judged");
+        assert!(!wanted.is_empty(), "{example}");
+        for on in back_ends(number == 0) {
+            let ours = lines(&format!("--hadoop-bin $PWD/hadoop -D 'synod.on={on}'"));
+            let other = ours.iter().zip(&wanted).find(|(ours, wanted)| ours != wanted);
+            assert!(ours == wanted, "{example} on {on}: {other:?}");
+            println!("{example} on {on}: {} lines are equal", ours.len());
+        }
+    }
+}
