@@ -85,8 +85,8 @@ fn lost(view: &View, now_ms: u64) -> Vec<Step> {
                 ran_ms: 0,
             },
         };
-        let (end, at_ms) = (End::NodeLost, now_ms);
-        let attempt = Attempt { node: node.clone(), end, at_ms, paused: false };
+        let attempt = Attempt::at(node, End::NodeLost, now_ms);
+        let attempt = Attempt { address: address.to_owned(), token, ..attempt };
         let record = TaskRecord { lost, ..TaskRecord::after(Some(&task.record), state) };
         let record = if again { record.and(attempt) } else { record };
         let key = keys::task(job, *number);

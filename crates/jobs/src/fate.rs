@@ -53,7 +53,8 @@ pub(crate) fn after(
 ) -> (End, TaskRecord) {
     let Ran { node, address, token, since_ms, at_ms, version } = ran;
     let again = |end: End, paused: bool| {
-        let attempt = Attempt { node: node.clone(), end: end.clone(), at_ms, paused };
+        let (node, address) = (node.clone(), address.clone());
+        let attempt = Attempt { node, end: end.clone(), at_ms, paused, address, token, version };
         (end, TaskRecord::after(before, TaskState::Waiting).and(attempt))
     };
     let (end, stderr) = match (asked, run) {

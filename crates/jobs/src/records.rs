@@ -227,6 +227,29 @@ pub struct Attempt {
     /// The node was not lost: it stood still. That does not count.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
+    /// The node's pages, its output among them; empty: it has not begun.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub address: String,
+    /// The grant's fencing token, by which its output is found.
+    #[serde(default)]
+    pub token: i64,
+    /// The version of a service that it ran; 0: not known.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub version: u64,
+}
+
+impl Attempt {
+    /// One of which nothing else is known.
+    pub(crate) fn at(node: &str, end: End, at_ms: u64) -> Attempt {
+        let (node, address) = (node.to_owned(), String::new());
+        Attempt { node, end, at_ms, paused: false, address, token: 0, version: 0 }
+    }
+
+    /// Where its output is, if it has begun: the node's address, and the name of the run.
+    pub fn output(&self, job: &str, task: u32) -> Option<(String, String)> {
+        let begun = !self.address.is_empty() && !matches!(self.end, End::NotStarted { .. });
+        begun.then(|| (self.address.clone(), crate::work::run_name(job, task, self.token)))
+    }
 }
 
 impl fmt::Display for Attempt {

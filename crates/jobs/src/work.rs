@@ -198,7 +198,7 @@ impl Work {
         }
         let (job, task) = (self.job.clone(), self.task);
         Event::Ended { job, task, node: node.clone(), end: end.clone() }.tell();
-        let attempt = Attempt { node: node.clone(), end, at_ms: now_ms(), paused: false };
+        let attempt = Attempt::at(&node, end, now_ms());
         let record = TaskRecord::after(before, TaskState::Waiting).and(attempt);
         let offer = encode(&self.shared.offer_above(port));
         let changes = vec![

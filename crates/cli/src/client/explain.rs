@@ -26,7 +26,7 @@ const RIGHT: &str = "synod/api/metrics";
 pub struct ExplainArgs {
     /// One thing instead of the cluster: `job NAME`, `object BUCKET/KEY`, `request ID` (as the header
     /// X-Request-Id of a load balancer's answer has it) or `txn ID`
-    #[arg(num_args = 2, value_names = ["KIND", "NAME"], conflicts_with_all = ["at", "data_dir"])]
+    #[arg(num_args = 1..=2, value_names = ["KIND", "NAME"], conflicts_with_all = ["at", "data_dir"])]
     about: Vec<String>,
     /// How it was then: a time such as 2026-01-31T14:00:00Z, or how long ago, such as 10m
     #[arg(long, value_name = "TIME", value_parser = moment)]
@@ -140,12 +140,18 @@ async fn who_sees_most(connect: &Connect, path: &str, first: Value) -> Value {
 impl ExplainArgs {
     /// Says it.
     pub(crate) async fn run(self) -> Outcome {
-        if let [kind, name] = &self.about[..] {
+        if let Some(kind) = self.about.first() {
+            let list = if kind == "job" { "; `synod job list` has the names" } else { "" };
+            let name = |what: &str| {
+                let missing = || format!("say which {kind}: `synod explain {kind} {what}`{list}");
+                self.about.get(1).ok_or_else(missing)
+            };
+            let connect = &self.connect;
             return match kind.as_str() {
-                "job" => crate::job::explain(&self.connect, name).await,
-                "object" => crate::object::explain(&self.connect, name).await,
-                "request" => super::request::explain(&self.connect, &self.proxy, name).await,
-                "txn" => super::txn::explain(&self.connect, name).await,
+                "job" => crate::job::explain(connect, name("NAME")?).await,
+                "object" => crate::object::explain(connect, name("BUCKET/KEY")?).await,
+                "request" => super::request::explain(connect, &self.proxy, name("ID")?).await,
+                "txn" => super::txn::explain(connect, name("ID")?).await,
                 _ => Err(format!("{kind:?} cannot be explained: say job, object, request or txn")),
             };
         }

@@ -310,6 +310,43 @@ pub(super) async fn logs(
     logs_of_task(connect, jobs, (name, task.unwrap_or(0)), stream, goes_on).await
 }
 
+/// Prints what the earlier runs of a task have written, or those of all instances of a service.
+pub(super) async fn earlier(
+    view: &View,
+    name: &str,
+    (task, is_error): (Option<u32>, bool),
+) -> Outcome {
+    let known = view.jobs.get(name).ok_or_else(|| Refused::Unknown(name.into()).to_string())?;
+    let job = &known.record.job;
+    let (tasks, streams) = match (task, is_error) {
+        (None, false) if job.stays => (0..=job.count, &[Stream::Stdout, Stream::Stderr][..]),
+        (task, false) => (task.unwrap_or(0)..=task.unwrap_or(0), &[Stream::Stdout][..]),
+        (task, true) => (task.unwrap_or(0)..=task.unwrap_or(0), &[Stream::Stderr][..]),
+    };
+    let mut any = false;
+    for (number, task) in tasks.filter_map(|number| Some((number, view.task(name, number)?))) {
+        for before in &task.before {
+            any = true;
+            note(&format!("{name}/{number} {}", show::earlier_run(&known.record, before)));
+            let Some(output) = before.output(name, number) else { continue };
+            for stream in streams {
+                let mut reader =
+                    Reader::new(output.clone(), *stream, Stream::Stdout, String::new());
+                // The node of another run may still be there.
+                if let Err(why) = reader.print().await {
+                    note(&why);
+                    break;
+                }
+            }
+        }
+    }
+    if any {
+        Ok(())
+    } else {
+        Err(format!("no earlier run is known: `synod job logs {name}` shows the latest"))
+    }
+}
+
 async fn logs_of_service(connect: &Connect, jobs: &Jobs, name: &str, goes_on: bool) -> Outcome {
     let mut views = views(connect, jobs).await?;
     let (readers, said) = (BTreeMap::new(), BTreeMap::new());

@@ -67,6 +67,9 @@ enum JobCommand {
         /// Go on until it has ended
         #[arg(long, short)]
         follow: bool,
+        /// What its earlier runs wrote instead, such as those that failed: the last eight, the oldest first
+        #[arg(long, conflicts_with = "follow")]
+        earlier: bool,
     },
     /// End a job's tasks, and wait for that: they are asked to, and killed after five seconds
     Stop {
@@ -213,7 +216,10 @@ impl JobArgs {
             JobCommand::Status { job } => {
                 show::job(&connect, &within(&connect, jobs.view()).await?, &job)
             }
-            JobCommand::Logs { job, task, stderr, follow } => {
+            JobCommand::Logs { job, task, stderr, earlier: true, .. } => {
+                follow::earlier(&within(&connect, jobs.view()).await?, &job, (task, stderr)).await
+            }
+            JobCommand::Logs { job, task, stderr, follow, .. } => {
                 follow::logs(&connect, &jobs, &job, (task, stderr), follow).await
             }
             JobCommand::Stop { job } => {

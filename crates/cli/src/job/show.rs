@@ -3,7 +3,9 @@
 use crate::Outcome;
 use crate::client::{Connect, show_in_line};
 use serde_json::{Value, json};
-use synod_jobs::{Job, JobRecord, Known, Measure, Rollout, Scaling, TaskRecord, View, now_ms};
+use synod_jobs::{
+    Attempt, Job, JobRecord, Known, Measure, Rollout, Scaling, TaskRecord, View, now_ms,
+};
 use synod_schedule::Why;
 
 /// Tasks of one job that are told of one by one.
@@ -104,6 +106,16 @@ pub(super) fn state_of(view: &View, job: &JobRecord, number: u32) -> String {
     show_in_line(view.words_of(job, number, now_ms()).as_bytes())
 }
 
+/// A run that has come to nothing, in words: where, when, and of which version if that is not the present one.
+pub(super) fn earlier_run(job: &JobRecord, run: &Attempt) -> String {
+    let version = match run.version {
+        version if version == 0 || version == job.rollout.version => String::new(),
+        version => format!(", as version {version}"),
+    };
+    let ago = now_ms().saturating_sub(run.at_ms) / 1_000;
+    show_in_line(format!("before, at {}{version}: {run} ({ago} s ago)", run.node).as_bytes())
+}
+
 fn job_json(view: &View, known: &Known<JobRecord>) -> Value {
     let job = &known.record;
     let counts = view.counts(job);
@@ -197,13 +209,15 @@ pub(super) fn job(connect: &Connect, view: &View, name: &str) -> Outcome {
     for number in 0..view.shown(job).min(TASKS_SHOWN) {
         let version = view.version_of(name, number).filter(|_| job.rollout.open);
         let version = version.map_or(String::new(), |version| format!(", version {version}"));
-        println!("  task {number}  {}{version}", state_of(view, job, number));
+        let extra =
+            if number < job.job.count { "" } else { " (an extra one, only for the update)" };
+        println!("  task {number}  {}{version}{extra}", state_of(view, job, number));
         let Some(task) = view.task(name, number) else { continue };
         if !task.unwell.is_empty() {
             println!("    its checks fail: {}", show_in_line(task.unwell.as_bytes()));
         }
         for before in &task.before[task.before.len().saturating_sub(runs_shown)..] {
-            println!("    before, at {}: {}", show_in_line(before.node.as_bytes()), before);
+            println!("    {}", earlier_run(job, before));
         }
         let stderr = view.last_words(name, number);
         if !stderr.is_empty() {

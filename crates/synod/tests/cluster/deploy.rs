@@ -157,6 +157,29 @@ fn a_service_is_updated_under_load_and_loses_no_request() {
     }
 }
 
+#[test]
+fn earlier_runs_keep_their_output_and_are_told_from_the_present_version() {
+    let cluster = Cluster::with_settings(1, &["--jobs"]);
+    let (at, once) = (cluster.endpoints(), cluster.folder().join("once"));
+    let script = format!(
+        "if mkdir {} 2>&-; then echo begins; echo no database >&2; exit 3; fi; exec python3 -c \"$0\" $1",
+        once.display()
+    );
+    until("its offer", || text(&run(&at, &["job", "nodes"]).stdout).contains("n0"));
+    for version in ["v1", "v2"] {
+        well(&run(&at, &["deploy", "web", "--command", "sh", "-c", &script, WEB, version]));
+    }
+    let earlier = run(&at, &["job", "logs", "web", "--earlier"]);
+    assert_eq!(well(&earlier), "begins\nno database\n");
+    let failed = "before, at n0, as version 1: failed with exit code 3";
+    assert!(text(&earlier.stderr).contains(&format!("web/0 {failed}")), "{earlier:?}");
+    let said = well(&run(&at, &["explain", "job", "web"]));
+    assert!(said.contains(failed), "{said}");
+    let mut extra = said.lines().filter(|line| line.starts_with("  task 1"));
+    assert!(extra.all(|line| line.contains("only for the update")), "{said}");
+    assert!(text(&run(&at, &["explain", "job"]).stderr).contains("`synod job list` has the names"));
+}
+
 /// It says in a file how it is reached and how large it may be. Under load it grows, and nobody notices
 /// that a node is emptied.
 #[test]
