@@ -44,6 +44,8 @@ cargo xtask <command>
   compare locks    measure Synod's locks and ZooKeeper's in one run; writes docs/internals/performance.md
   compare mapreduce [MIB-TO-SORT MIB-TO-COUNT]
                    measure MapReduce beside sort, mrjob and PySpark; writes docs/internals/performance.md
+  compare words [MB...]
+                   count words beside sort | uniq -c, Hadoop and Spark; writes docs/internals/performance.md
   compare objects  measure objects beside MinIO; writes docs/internals/performance.md
   compare older PROGRAM  measure the servers' CPU time beside an older synod; writes docs/internals/performance.md
   compare outages  measure what clients of the load balancer see when an instance fails; writes docs/internals/performance.md
@@ -80,6 +82,7 @@ fn main() -> ExitCode {
         ["compare", "etcd", rest @ ..] => compare::etcd(&root(), rest),
         ["compare", "idle"] => compare::idle(&root()),
         ["compare", "locks", rest @ ..] => compare::locks(&root(), rest),
+        ["compare", "words", rest @ ..] => compare::words(&root(), rest),
         ["compare", "mapreduce", rest @ ..] => compare::mapreduce(&root(), rest),
         ["compare", "older", program] => compare::older(&root(), program),
         ["compare", "protocols", rest @ ..] => compare::protocols(&root(), rest),

@@ -25,9 +25,9 @@ const TASK_MEMORY: &str = "1GiB";
 const MRJOB_MIB: u64 = 64;
 
 /// Counts in a table of its own, as one writes it in a shell.
-const COUNT: &str =
+pub(super) const COUNT: &str =
     "{ for (i = 1; i <= NF; i++) n[$i]++ } END { for (w in n) print w \"\\t\" n[w] }";
-const SUM: &str = "{ n[$1] += $2 } END { for (w in n) print w \"\\t\" n[w] }";
+pub(super) const SUM: &str = "{ n[$1] += $2 } END { for (w in n) print w \"\\t\" n[w] }";
 /// As its documentation begins.
 const MRJOB: &str = "from mrjob.job import MRJob
 class Words(MRJob):
@@ -62,7 +62,7 @@ impl Numbers {
     }
 }
 
-fn failed(path: &Path) -> impl Fn(std::io::Error) -> String {
+pub(super) fn failed(path: &Path) -> impl Fn(std::io::Error) -> String {
     move |e| format!("{}: {e}", path.display())
 }
 
@@ -81,11 +81,11 @@ fn text(bytes: usize) -> Vec<u8> {
     text.into_bytes()
 }
 
-/// Writes the same text until there are so many MiB.
-fn write_text(path: &Path, mib: u64) -> Result<(), String> {
+/// Writes the same text until there are so many bytes.
+pub(super) fn write_text(path: &Path, bytes: u64) -> Result<(), String> {
     let text = text(BLOCK);
     let mut file = File::create(path).map_err(failed(path))?;
-    let mut left = mib << 20;
+    let mut left = bytes;
     while left > 0 {
         let part = usize::try_from(left).unwrap_or(BLOCK).min(text.len());
         let end = text[..part].iter().rposition(|byte| *byte == b'\n').map_or(part, |at| at + 1);
@@ -156,26 +156,32 @@ impl Sides {
     }
 
     fn spark(&self) -> Result<f64, String> {
-        let bin = self.peers.join("spark/bin");
-        let mut submit = Command::new(bin.join("spark-submit"));
-        submit.args(["--master", "local[2]", "--conf", "spark.ui.enabled=false", "spark.py"]);
-        submit.args(["words", "PySpark"]).env("PYSPARK_PYTHON", bin.join("python3"));
-        time(submit.env("SPARK_LOCAL_IP", "127.0.0.1").current_dir(&self.dir))
+        let mut submit = spark(&self.peers, "local[2]");
+        time(submit.args(["spark.py", "words", "PySpark"]).current_dir(&self.dir))
     }
+}
 
-    /// The counts that a side has written, in one order.
-    fn counts(&self, folder: &str) -> Result<Vec<String>, String> {
-        let (folder, mut all) = (self.dir.join(folder), Vec::new());
-        for entry in std::fs::read_dir(&folder).map_err(failed(&folder))?.flatten() {
-            if entry.file_name().to_string_lossy().starts_with("part-") {
-                let text = std::fs::read_to_string(entry.path()).map_err(failed(&folder))?;
-                // mrjob writes words as JSON.
-                all.extend(text.lines().map(|line| line.replace('"', "")));
-            }
+/// What submits a job to Spark, but for the job.
+pub(super) fn spark(peers: &Path, master: &str) -> Command {
+    let bin = peers.join("spark/bin");
+    let mut submit = Command::new(bin.join("spark-submit"));
+    submit.args(["--master", master, "--conf", "spark.ui.enabled=false"]);
+    submit.env("PYSPARK_PYTHON", bin.join("python3")).env("SPARK_LOCAL_IP", "127.0.0.1");
+    submit
+}
+
+/// The counts that a side has written, in one order.
+pub(super) fn counts(folder: &Path) -> Result<Vec<String>, String> {
+    let mut all = Vec::new();
+    for entry in std::fs::read_dir(folder).map_err(failed(folder))?.flatten() {
+        if entry.file_name().to_string_lossy().starts_with("part-") {
+            let text = std::fs::read_to_string(entry.path()).map_err(failed(folder))?;
+            // mrjob writes words as JSON.
+            all.extend(text.lines().map(|line| line.replace('"', "")));
         }
-        all.sort();
-        Ok(all)
     }
+    all.sort();
+    Ok(all)
 }
 
 fn mean(all: &[f64]) -> f64 {
@@ -226,11 +232,11 @@ pub fn mapreduce(root: &Path, args: &[&str]) -> Result<(), String> {
     }
     let programs = format!("mapper = [\"awk\", '{COUNT}']\nreducer = [\"awk\", '{SUM}']\n");
     for (peer, mib) in [("mrjob", counted.min(MRJOB_MIB)), ("PySpark", counted)] {
-        write_text(&sides.dir.join("words"), mib)?;
+        write_text(&sides.dir.join("words"), mib << 20)?;
         let first = sides.synod("words", &programs)?;
         let theirs = if peer == "mrjob" { sides.mrjob()? } else { sides.spark()? };
         let ours = [first, sides.synod("words", &programs)?];
-        if sides.counts(peer)? != sides.counts("out")? {
+        if counts(&sides.dir.join(peer))? != counts(&sides.dir.join("out"))? {
             return Err(format!("{peer} counts otherwise: see {}", sides.dir.display()));
         }
         text += &row("counting words", mib, peer, &ours, &[theirs], 0.5);
@@ -251,7 +257,7 @@ mod tests {
         let text = std::fs::read_to_string(records).expect("text");
         assert!(text.lines().all(|line| line.len() == RECORD - 1 && line.find('\t') == Some(KEY)));
         assert_eq!(text.len(), (1 << 20) / RECORD * RECORD);
-        write_text(&words, 17).expect("it is written");
+        write_text(&words, 17 << 20).expect("it is written");
         let text = std::fs::read_to_string(words).expect("text");
         assert!(text.ends_with('\n') && text.len() > 16 << 20 && text.len() <= 18 << 20);
     }

@@ -16,6 +16,7 @@ mod proxies;
 mod series;
 mod servers;
 mod sizes;
+mod words;
 mod zookeeper;
 
 pub use cores::cores;
@@ -32,6 +33,7 @@ pub use protocols::protocols;
 pub use proxies::proxies;
 pub use series::series;
 pub use sizes::sizes;
+pub use words::words;
 pub use zookeeper::zookeeper;
 
 use servers::{Servers, endpoints};
