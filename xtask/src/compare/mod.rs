@@ -17,6 +17,7 @@ mod series;
 mod servers;
 mod sizes;
 mod takeover;
+mod words;
 mod zookeeper;
 
 pub use cores::cores;
@@ -34,6 +35,7 @@ pub use proxies::proxies;
 pub use series::series;
 pub use sizes::sizes;
 pub use takeover::takeover;
+pub use words::words;
 pub use zookeeper::zookeeper;
 
 use servers::{Servers, endpoints};

@@ -5,6 +5,7 @@ mod drain;
 mod file;
 mod follow;
 mod hold;
+mod near;
 mod nodes;
 mod reach;
 mod show;
@@ -66,6 +67,9 @@ enum JobCommand {
         /// Go on until it has ended
         #[arg(long, short)]
         follow: bool,
+        /// What its earlier runs wrote instead, such as those that failed: the last eight, the oldest first
+        #[arg(long, conflicts_with = "follow")]
+        earlier: bool,
     },
     /// End a job's tasks, and wait for that: they are asked to, and killed after five seconds
     Stop {
@@ -190,7 +194,7 @@ impl JobArgs {
         match self.command {
             JobCommand::Run { what, detach, anyway } => {
                 let view = within(&connect, jobs.view()).await?;
-                let job = what.job(&view)?;
+                let job = near::found(what.job(&view)?).await;
                 if !anyway && let Some(why) = view.why_not(&job).filter(|why| !why.ever) {
                     return Err(show::too_large(&job, &why));
                 }
@@ -206,13 +210,16 @@ impl JobArgs {
             }
             JobCommand::Plan(what) => {
                 let view = within(&connect, jobs.view()).await?;
-                show::plan(&connect, &view, &what.job(&view)?);
+                show::plan(&connect, &view, &near::found(what.job(&view)?).await);
                 Ok(())
             }
             JobCommand::Status { job } => {
                 show::job(&connect, &within(&connect, jobs.view()).await?, &job)
             }
-            JobCommand::Logs { job, task, stderr, follow } => {
+            JobCommand::Logs { job, task, stderr, earlier: true, .. } => {
+                follow::earlier(&within(&connect, jobs.view()).await?, &job, (task, stderr)).await
+            }
+            JobCommand::Logs { job, task, stderr, follow, .. } => {
                 follow::logs(&connect, &jobs, &job, (task, stderr), follow).await
             }
             JobCommand::Stop { job } => {
