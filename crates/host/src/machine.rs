@@ -58,6 +58,12 @@ pub fn disk(data: &Path) -> Option<(u64, u64)> {
     Some((disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize))
 }
 
+/// Inodes of that disk: in all, and those that are free; `None` also if it has no such limit.
+pub fn inodes(data: &Path) -> Option<(u64, u64)> {
+    let disk = rustix::fs::statvfs(data).ok()?;
+    (disk.f_files > 0).then_some((disk.f_files, disk.f_favail))
+}
+
 /// How many files and connections this process has open, and how many it may have. Since Linux 6.2 the
 /// folder's size says so; to look at each of ten thousand takes a hundredth of a core, once a second.
 pub fn files() -> Option<(u64, u64)> {

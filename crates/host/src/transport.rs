@@ -65,6 +65,8 @@ pub enum Silence {
     Refuses,
     /// It takes connections: the process is there, and does nothing.
     Accepts,
+    /// Another member listens there, perhaps of another cluster.
+    Another,
 }
 
 struct Queue {
@@ -413,6 +415,7 @@ async fn keep_dialling(urls: Vec<String>, opening: impl Fn() -> Opening, line: L
         queue.silence.set(match &dialled {
             Err(e) if e.kind() == io::ErrorKind::ConnectionRefused => Some(Silence::Refuses),
             Ok(Dialled::Silent) => Some(Silence::Accepts),
+            Ok(Dialled::Another(_)) => Some(Silence::Another),
             _ => None,
         });
         match dialled {
@@ -441,6 +444,7 @@ async fn keep_dialling(urls: Vec<String>, opening: impl Fn() -> Opening, line: L
                 queue.removed.set(Some((before.map_or(now, |(first, _)| first), now)));
             }
             Ok(Dialled::Forgotten(what)) => *queue.forgotten.borrow_mut() = Some(what),
+            Ok(Dialled::Another(why)) => tracing::debug!(url = %url, error = why, "a peer refuses"),
             Ok(Dialled::Silent) => tracing::debug!(url = %url, "a peer says nothing"),
             Err(e) => tracing::debug!(url = %url, error = %e, "cannot reach a peer"),
         }
@@ -455,6 +459,8 @@ enum Dialled {
     Open(Stream, bool),
     Removed,
     Forgotten(String),
+    /// It is not the member that was meant, and says so.
+    Another(String),
     /// The process did not say anything.
     Silent,
 }
@@ -471,7 +477,7 @@ async fn dial(url: &str, opening: &Opening, tls: Option<&Tls>) -> io::Result<Dia
         Answer::Welcome { passes } => Ok(Dialled::Open(stream, passes)),
         Answer::Removed => Ok(Dialled::Removed),
         Answer::Forgotten { what } => Ok(Dialled::Forgotten(what)),
-        Answer::Refused { why } => Err(io::Error::other(why)),
+        Answer::Refused { why } => Ok(Dialled::Another(why)),
         other => Err(io::Error::other(format!("not ready: {other:?}"))),
     }
 }

@@ -95,10 +95,18 @@ pub struct Inside(Arc<Front>);
 impl Inside {
     /// The caller's end of a new connection. He speaks HTTP/2 or HTTP/1.1.
     pub fn connect(&self) -> DuplexStream {
+        let address = SocketAddr::from(([127, 0, 0, 1], 0));
+        self.open(Caller { address, certificate: None, encrypted: false, who: Who::Member })
+    }
+
+    /// The same for a caller whom the guard has admitted: what is asked there has that caller's rights.
+    pub fn connect_for(&self, caller: &Caller) -> DuplexStream {
+        self.open(Caller { certificate: caller.who.user().cloned(), ..caller.clone() })
+    }
+
+    fn open(&self, caller: Caller) -> DuplexStream {
         let (own, other) = tokio::io::duplex(INSIDE_BYTES);
         let front = self.0.clone();
-        let address = SocketAddr::from(([127, 0, 0, 1], 0));
-        let caller = Caller { address, certificate: None, encrypted: false, who: Who::Member };
         let service = service_fn(move |request| {
             let (front, caller) = (front.clone(), caller.clone());
             async move { Ok::<_, Infallible>(front.answer(Serves::All, request, caller).await) }
