@@ -1,14 +1,18 @@
 // @ts-check
-// Alerts that fire or are about to.
+// Alerts that fire or are about to, at any node; and one rule with its past.
 
-import { ask, clock, make, make_with } from "./base.js";
+import { aside, ask } from "./ask.js";
+import { bad, brief, clock, counted, duration, facts, good, link_to, listed, make, paged, quiet, section, title, warn } from "./base.js";
+import { charts } from "./graph.js";
 
 /**
  * @typedef {{labels: Record<string, string>, annotations: Record<string, string>, state: string,
- *   activeAt?: string}} Alert
+ *   activeAt?: string, nodes?: string[]}} Alert
+ * @typedef {{name: string, type: string, query: string, duration?: number, lastError?: string}} Rule
  */
 
 const ORDER = ["critical", "warning", "info"];
+const RULES_EVERY_MS = 10_000;
 
 /** @param {Alert} alert */
 const rank = (alert) => {
@@ -20,44 +24,75 @@ const rank = (alert) => {
 function item(alert) {
   const { alertname = "", severity = "", ...labels } = alert.labels;
   const { summary = alertname, description = "" } = alert.annotations;
-  const about = Object.entries(labels).map(([name, value]) => `${name}=${value}`);
   const since = alert.activeAt && `since ${clock(Date.parse(alert.activeAt))}`;
   const state = `(${[alert.state, severity, since].filter(Boolean).join(", ")})`;
-  const made = make(
+  return make(
     "li",
-    make("h3", `${summary} `, make_with("span", { class: "sure" }, state)),
-    make("p", description),
-    make_with("p", { class: "quiet" }, `${alertname} ${about.join(", ")}`),
+    make("h3", (alert.state === "firing" ? bad : warn)(brief(summary)), " ", make("span.sure", state)),
+    facts([
+      ["Do", description],
+      ["Rule", link_to("alerts", alertname)],
+      ["Labels", Object.entries(labels).map(([name, value]) => `${name}=${value}`).join(", ")],
+      ["Seen by", listed([...(alert.nodes ?? [])].sort().map((name) => link_to("nodes", name)))],
+    ]),
   );
-  if (alert.state !== "firing") made.className = "over";
-  return made;
+}
+
+/**
+ * The alerts of a moment, and why some may be missing.
+ * @param {number | null} at
+ * @returns {Promise<[Alert[], string[]]>}
+ */
+async function alerts_at(at) {
+  if (at === null) {
+    const { data, warnings = [] } = await ask("/api/v1/alerts?nodes=all");
+    return [data.alerts, warnings];
+  }
+  /** @type {{metric: Record<string, string>}[]} */
+  const series = (await ask(`/api/v1/query?query=ALERTS&time=${at / 1000}`)).data.result;
+  return [series.map(({ metric: { alertstate = "", __name__: _, ...labels } }) => ({ labels, annotations: {}, state: alertstate })), []];
+}
+
+/** This node's rules for alerts, each with its group and file. */
+function rules() {
+  /** @type {() => Promise<{data: {groups: {name: string, file: string, rules: Rule[]}[]}}>} */
+  const get = () => ask("/api/v1/rules");
+  const groups = aside("rules", RULES_EVERY_MS, get).value?.data.groups ?? [];
+  return groups.flatMap(({ name, file, rules: all }) => all.filter(({ type }) => type === "alerting").map((rule) => ({ ...rule, where: `${name} of ${file}` })));
+}
+
+/** @param {import("./base.js").Place} place */
+function rule_parts(place) {
+  const rule = rules().find(({ name }) => name === place.thing);
+  /** @type {[string, string, "count"][]} */
+  const wanted = [["Alerts of this rule", `count by (alertstate) (ALERTS{alertname=${JSON.stringify(place.thing)}})`, "count"]];
+  if (!rule) return [section("Rule", quiet("This node does not have it.")), charts(place, wanted)];
+  wanted.push(["Its value while it holds", rule.query, "count"]);
+  const about = facts([
+    ["When", make("pre", rule.query)],
+    ["For", rule.duration ? duration(rule.duration * 1000) : "any time"],
+    ["Group", rule.where],
+    ["Fails", rule.lastError ? bad(rule.lastError) : ""],
+  ]);
+  return [section("Rule", about), charts(place, wanted, (metric) => metric["alertstate"] ?? metric["node"] ?? metric["instance"] ?? "")];
 }
 
 /** @type {import("./base.js").Page} */
 export const alerts = {
   title: "Alerts",
-  lives: true,
+  every_ms: 3000,
   past: true,
-  async show(root, { at }) {
-    /** @type {Alert[]} */
-    let all;
-    if (at === null) {
-      all = (await ask("/api/v1/alerts")).data.alerts;
-    } else {
-      const asked = `query=${encodeURIComponent("ALERTS")}&time=${at / 1000}`;
-      /** @type {{metric: Record<string, string>}[]} */
-      const series = (await ask(`/api/v1/query?${asked}`)).data.result;
-      all = series.map(({ metric: { alertstate = "", __name__: _, ...labels } }) => ({
-        labels,
-        annotations: {},
-        state: alertstate,
-      }));
-    }
-    all.sort((a, b) => rank(a) - rank(b));
-    root.replaceChildren(
-      all.length
-        ? make_with("ol", { class: "incidents" }, ...all.map(item))
-        : make_with("p", { class: "quiet" }, "No alert is pending or firing."),
-    );
+  async show(place) {
+    const [found, missing] = await alerts_at(place.at);
+    const all = found.filter(({ labels }) => !place.thing || labels["alertname"] === place.thing).sort((a, b) => rank(a) - rank(b));
+    const firing = all.filter(({ state }) => state === "firing").length;
+    const [shown, pages] = paged(place, all);
+    const names = [...new Set(rules().map(({ name }) => name))].sort();
+    return [
+      title(place.thing || "Alerts", all.length ? `${firing} firing, ${all.length - firing} pending` : good("None is pending or firing.")),
+      ...missing.map((why) => make("p", warn(why))),
+      all.length ? section("", make("ol.list.incidents", ...shown.map(item)), pages) : "",
+      ...(place.thing ? rule_parts(place) : [section(`${counted(names.length, "rule")} of this node`, make("p.buttons", ...names.map((name) => link_to("alerts", name))))]),
+    ];
   },
 };

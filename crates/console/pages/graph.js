@@ -1,93 +1,182 @@
 // @ts-check
-// Series over time, as a picture.
+// Series and states over time, as pictures.
 
-import { ask, clock } from "./base.js";
+import { aside, ask } from "./ask.js";
+import { brief, clock, link_to, make, plain, quiet, size } from "./base.js";
 
 /**
- * @typedef {{metric: Record<string, string>, values: [number, string][]}} Series
- * @typedef {{name: string, points: [number, number][]}} Line
+ * @typedef {import("./base.js").Place} Place
+ * @typedef {{metric: Record<string, string>, points: [number, number][]}} Line
+ * @typedef {{lines: Line[], from: number, to: number, step: number}} Series times are seconds since 1970
+ * @typedef {{from_ms: number, until_ms: number, kind: string, words: string, href?: string}} Span
  */
 
 const SVG = "http://www.w3.org/2000/svg";
-const [WIDTH, HEIGHT, LEFT, BELOW] = [900, 260, 70, 24];
-const POINTS = 300;
-/** More are in the table only. */
+const [WIDTH, HEIGHT] = [1000, 100];
+const POINTS = 180;
+/** Parts of a graph that each say their values when one points at them. */
+const COLUMNS = 45;
+const GRAPHS_EVERY_MS = 10_000;
+/** More are not drawn. */
 export const LINES = 20;
 
-/** @param {Record<string, string>} metric */
-function name_of({ __name__: name = "", ...labels }) {
-  const inside = Object.entries(labels).map(([key, value]) => `${key}=${JSON.stringify(value)}`);
-  return inside.length ? `${name}{${inside.join(", ")}}` : name || "value";
+/** @param {number} value */
+export function short(value) {
+  if (value !== 0 && (Math.abs(value) < 0.001 || Math.abs(value) >= 1e15)) return value.toExponential(1);
+  return value.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 3 });
 }
 
-/** @param {number} value */
-export const short = (value) =>
-  Math.abs(value) >= 10_000 || (value !== 0 && Math.abs(value) < 0.01) ? value.toExponential(2) : String(+value.toPrecision(4));
+/** @typedef {keyof typeof UNITS} Unit */
+
+/** How values are written. */
+const UNITS = {
+  count: short,
+  bytes: size,
+  seconds: (/** @type {number} */ value) => (value < 1 ? `${short(value * 1000)} ms` : `${short(value)} s`),
+  part: (/** @type {number} */ value) => `${short(value * 100)} %`,
+};
 
 /**
  * @param {string} name
  * @param {Record<string, string | number>} attributes
- * @param {string} [text]
+ * @param {...(string | Node)} inside
  */
-function drawn(name, attributes, text) {
+export function drawn(name, attributes, ...inside) {
   const made = document.createElementNS(SVG, name);
   for (const [key, value] of Object.entries(attributes)) made.setAttribute(key, String(value));
-  if (text !== undefined) made.textContent = text;
+  made.append(...inside.map((part) => (typeof part === "string" ? plain(part) : part)));
   return made;
 }
 
 /**
- * Lines over time; where values are missing a line has a gap.
- * @param {Line[]} lines
- * @param {number} from
- * @param {number} to
- * @param {number} step
+ * @param {string} kind
+ * @param {string} label
+ * @param {Node[]} inside
  */
-function graph(lines, from, to, step) {
-  const values = lines.flatMap((line) => line.points.map((point) => point[1])).filter(Number.isFinite);
-  let [least, most] = [Math.min(...values, 0), Math.max(...values)];
-  if (!(most > least)) [least, most] = [Math.min(least, 0), Math.max(most, 1)];
-  const x = (/** @type {number} */ at) => LEFT + ((at - from) / (to - from)) * (WIDTH - LEFT);
-  const y = (/** @type {number} */ value) => (1 - (value - least) / (most - least)) * (HEIGHT - BELOW - 8) + 8;
-  const picture = drawn("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, class: "graph", role: "img", "aria-label": "The values of the table below over time" });
-  for (let i = 0; i <= 4; i++) {
-    const value = least + ((most - least) * i) / 4;
-    picture.append(
-      drawn("line", { x1: LEFT, x2: WIDTH, y1: y(value), y2: y(value), class: "grid" }),
-      drawn("text", { x: LEFT - 6, y: y(value) + 4, "text-anchor": "end" }, short(value)),
-    );
-    const at = from + ((to - from) * i) / 4;
-    const anchor = i === 0 ? "start" : i === 4 ? "end" : "middle";
-    picture.append(drawn("text", { x: x(at), y: HEIGHT - 6, "text-anchor": anchor }, clock(at * 1000)));
-  }
-  lines.slice(0, LINES).forEach((line, i) => {
-    let [path, before] = ["", -Infinity];
-    for (const [at, value] of line.points) {
-      if (!Number.isFinite(value)) continue;
-      path += `${at - before > 1.5 * step ? "M" : "L"}${x(at).toFixed(1)} ${y(value).toFixed(1)}`;
-      before = at;
-    }
-    picture.append(drawn("path", { d: path, class: `line c${i % 8}` }));
-  });
-  return picture;
+const stretched = (kind, label, inside) =>
+  drawn("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", class: kind, role: "img", "aria-label": label }, ...inside);
+
+/**
+ * @param {number} from_ms
+ * @param {number} to_ms
+ */
+function times(from_ms, to_ms) {
+  const minute = (/** @type {number} */ ms) => new Date(ms).toLocaleTimeString([], { hourCycle: "h23", hour: "2-digit", minute: "2-digit" });
+  return make("div.times", ...[from_ms, (from_ms + to_ms) / 2, to_ms].map((ms) => make("span", minute(ms))));
 }
 
 /**
- * The series that a query finds in the time before a moment.
+ * The next round number that is no less, and whose half is round too.
+ * @param {number} value
+ * @param {number} base 1024 for bytes, else 1000
+ */
+function round_up(value, base) {
+  if (value <= 0) return 0;
+  const unit = base ** Math.floor(Math.log(value) / Math.log(base));
+  const ten = unit * 10 ** Math.floor(Math.log10(value / unit));
+  return ten * ([1, 2, 4, 6, 8].find((times_ten) => ten * times_ten >= value) ?? 10);
+}
+
+/**
+ * Lines over time; where values are missing a line has a gap.
+ * @param {Series} found
+ * @param {(value: number) => string} unit
+ * @param {(metric: Record<string, string>) => string} name_of
+ */
+export function plot({ lines, from, to, step }, unit, name_of) {
+  const shown = lines.slice(0, LINES);
+  const values = shown.flatMap((line) => line.points.map((point) => point[1]));
+  const base = unit === size ? 1024 : 1000;
+  const least = 0 - round_up(-Math.min(0, ...values), base);
+  const most = round_up(Math.max(0, ...values), base) || (least ? 0 : 2);
+  const x = (/** @type {number} */ at) => (((at - from) / (to - from)) * WIDTH).toFixed(1);
+  const y = (/** @type {number} */ value) => (1 + (1 - (value - least) / (most - least)) * (HEIGHT - 2)).toFixed(1);
+  const marks = [most, (most + least) / 2, least];
+  const grid = marks.map((value) => drawn("line", { x1: 0, x2: WIDTH, y1: y(value), y2: y(value), class: "grid" }));
+  const paths = shown.map(({ points }, i) => {
+    const steps = points.map(([at, value], k) => {
+      const here = `${x(at)} ${y(value)}`;
+      return at - (points[k - 1]?.[0] ?? -Infinity) > 1.5 * step ? `M${here}h0` : `L${here}`;
+    });
+    return drawn("path", { d: steps.join(""), class: `line c${i % 8}` });
+  });
+  const columns = Array.from({ length: COLUMNS }, (_, i) => {
+    const [begin, end] = [from + (i * (to - from)) / COLUMNS, from + ((i + 1) * (to - from)) / COLUMNS];
+    const told = shown.flatMap(({ metric, points }) => {
+      const within = points.filter(([at]) => at > begin && at <= end).map(([, value]) => value);
+      return within.length ? [`${name_of(metric)} up to ${unit(Math.max(...within))}`] : [];
+    });
+    const where = { x: x(begin), width: WIDTH / COLUMNS, height: HEIGHT, class: "column" };
+    return drawn("rect", where, drawn("title", {}, [clock(end * 1000), ...told].join("\n")));
+  });
+  const picture = stretched("", "Values over time; the last ones are below", [...grid, ...paths, ...columns]);
+  return make("div.plot", make("div.values", ...marks.map((value) => make("span", unit(value)))), picture, times(from * 1000, to * 1000));
+}
+
+/**
+ * The series that a query finds in the time of a place. `$w` in it is a window that fits a step.
  * @param {string} promql
- * @param {number | null} at ms since 1970; null: now
+ * @param {Place} place
+ * @returns {Promise<Series>}
+ */
+export async function series(promql, { at, range_s }) {
+  const step = Math.max(1, Math.round(range_s / POINTS));
+  const to = Math.floor((at ?? Date.now()) / 1000);
+  const form = new URLSearchParams({ query: windowed(promql, range_s), start: String(to - range_s), end: String(to), step: String(step) });
+  /** @type {{metric: Record<string, string>, values?: [number, string][]}[]} */
+  const result = (await ask(`/api/v1/query_range?${form}`)).data.result;
+  const lines = result.map(({ metric, values = [] }) => {
+    const points = values.map(([time, value]) => /** @type {[number, number]} */ ([time, Number(value)]));
+    return { metric, points: points.filter(([, value]) => Number.isFinite(value)) };
+  });
+  return { lines: lines.filter(({ points }) => points.length), from: to - range_s, to, step };
+}
+
+/**
+ * @param {string} promql
  * @param {number} range_s
  */
-export async function series(promql, at, range_s) {
-  const to = (at ?? Date.now()) / 1000;
-  const [from, step] = [to - range_s, Math.max(1, Math.round(range_s / POINTS))];
-  const form = new URLSearchParams({ query: promql, start: String(from), end: String(to), step: String(step) });
-  /** @type {{result: Series[], resultType: string}} */
-  const { result } = (await ask(`/api/v1/query_range?${form}`)).data;
-  /** @type {Line[]} */
-  const lines = result.map((one) => ({
-    name: name_of(one.metric),
-    points: one.values.map(([time, value]) => [time, Number(value)]),
-  }));
-  return { lines, picture: graph(lines, from, to, step) };
+const windowed = (promql, range_s) => promql.replaceAll("[$w]", `[${Math.max(20, Math.round((2 * range_s) / POINTS))}s]`);
+
+/**
+ * Graphs with their headings, which lead to their queries.
+ * @param {Place} place
+ * @param {[string, string, Unit][]} wanted heading, PromQL, unit
+ * @param {(metric: Record<string, string>) => string} name_of
+ */
+export function charts(place, wanted, name_of = (metric) => Object.values(metric).join(" ")) {
+  const every_ms = Math.max(GRAPHS_EVERY_MS, (place.range_s * 1000) / POINTS);
+  const one = (/** @type {[string, string, Unit]} */ [heading, promql, unit]) => {
+    const { value, why } = aside(`${promql} ${place.at} ${place.range_s}`, every_ms, () => series(promql, place));
+    const asked = { find: windowed(promql, place.range_s), at: String(place.at ?? ""), range: String(place.range_s) };
+    const head = make("h2", heading, " ", make("span.sure", link_to("query", "", "query", asked)));
+    if (!value?.lines.length) return make("section", head, quiet(why ?? (value ? "Nothing is known of this time." : "…")));
+    value.lines.sort((a, b) => name_of(a.metric).localeCompare(name_of(b.metric)));
+    const legend = value.lines.slice(0, LINES).map(({ metric, points }, i) => {
+      return make("span", make(`span.mark.c${i % 8}`), make("span.quiet", `${brief(name_of(metric))} `), UNITS[unit](points.at(-1)?.[1] ?? 0));
+    });
+    return make("section", head, plot(value, UNITS[unit], name_of), make("p.legend", ...legend));
+  };
+  return make("div.charts", ...wanted.map(one));
+}
+
+/**
+ * States over time, a lane for each thing. What is not known stays empty.
+ * @param {Place} place
+ * @param {[import("./base.js").Part, Span[]][]} all
+ */
+export function lanes({ at, range_s }, all) {
+  const to_ms = at ?? Date.now();
+  const from_ms = to_ms - range_s * 1000;
+  const x = (/** @type {number} */ ms) => Math.round(Math.min(1, Math.max(0, (ms - from_ms) / (to_ms - from_ms))) * (WIDTH - 1));
+  const span = (/** @type {Span} */ { from_ms: begin, until_ms, kind, words, href }) => {
+    const where = { x: x(begin), width: Math.max(0.5, x(until_ms) - x(begin)), height: HEIGHT, class: kind };
+    const made = drawn("rect", where, drawn("title", {}, `${clock(begin)} ${words}`));
+    return href ? drawn("a", { href, tabindex: -1 }, made) : made;
+  };
+  const rows = all.flatMap(([name, spans]) => {
+    const within = spans.filter((one) => one.until_ms >= from_ms && one.from_ms <= to_ms);
+    return [make("span.name", name), stretched("lane", "Over time; the lists on this page say the same", within.map(span))];
+  });
+  return make("div.plot", ...rows, times(from_ms, to_ms));
 }

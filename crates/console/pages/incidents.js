@@ -1,35 +1,28 @@
 // @ts-check
-// What was wrong since this node started.
+// What was wrong, beside what was changed.
 
-import { ask, clock, duration, make, make_with } from "./base.js";
-import { incident_item } from "./now.js";
-
-/** @typedef {import("./now.js").Incident & {from_ms: number, until_ms: number | null}} Past */
+import { A_PAGE, clock, counted, dated, make, paged, quiet, search, section, title } from "./base.js";
+import { change_words, incident_item, past } from "./diagnosis.js";
 
 /** @type {import("./base.js").Page} */
 export const incidents = {
-  title: "Incidents",
-  lives: true,
+  title: "Timeline",
+  every_ms: 2000,
   past: true,
-  async show(root, { at }) {
-    /** @type {Past[]} */
-    const all = await ask("/synod/incidents");
-    const then = at === null ? all : all.filter((past) => past.from_ms <= at);
-    const item = (/** @type {Past} */ past) => {
-      const made = incident_item({ ...past, since_ms: past.from_ms });
-      const until = past.until_ms
-        ? `It was over at ${clock(past.until_ms)}, after ${duration(past.until_ms - past.from_ms)}.`
-        : "It goes on.";
-      const link = make_with("a", { href: `#now?at=${past.from_ms + 3000}` }, "See that moment");
-      made.append(make("p", `${until} `, link));
-      if (past.until_ms) made.className = "over";
-      return made;
-    };
-    const none = "This node has seen no incident since it started. Those of before are in its record: synod explain --at TIME";
-    root.replaceChildren(
-      then.length
-        ? make_with("ol", { class: "incidents" }, ...then.map(item))
-        : make_with("p", { class: "quiet" }, none),
-    );
+  async show(place) {
+    const [all, find] = [past(place), (place.asked.get("find") ?? "").toLowerCase()];
+    const fits = (/** @type {{what: string}} */ { what }) => what.toLowerCase().includes(find);
+    const [wrong, made] = [all.incidents.filter(fits), all.changes.filter(fits)];
+    const [changes, pages] = paged(place, made);
+    const none = find ? "None has these words." : "This node has seen none.";
+    return [
+      title("Timeline", all.unknown || `${counted(wrong.length, "incident")}, ${counted(made.length, "change")}`),
+      search(place, "Words in an incident or a change"),
+      make(
+        "div.halves",
+        section("Incidents", wrong.length ? make("ol.list.incidents", ...wrong.slice(0, A_PAGE).map(incident_item)) : quiet(none)),
+        section("Changes", dated(changes.map((one) => [clock(one.at_ms), change_words(one)]), "None was seen."), pages),
+      ),
+    ];
   },
 };

@@ -1,124 +1,112 @@
 // @ts-check
 // One job: what it runs, where, how its instances are, and how that was.
 
-import { ask, clock, duration, make, make_with, table } from "./base.js";
-import { series } from "./graph.js";
+import { button } from "./actions.js";
+import { aside, ask } from "./ask.js";
+import { A_PAGE, bad, clock, duration, facts, good, link_to, make, paged, quiet, section, table, title, warn } from "./base.js";
+import { OF_SERVICES, story_of } from "./diagnosis.js";
+import { charts } from "./graph.js";
 
 /**
- * @typedef {{why: string, code?: number}} End
- * @typedef {{state: string, node?: string, address?: string, token?: number, since_ms?: number, at_ms?: number, end?: End}} State
- * @typedef {{state: State, before?: {node: string, at_ms: number, words: string}[], healthy_ms?: number,
- *   unwell?: string, words: string, last_words: string}} Task
+ * @typedef {{before?: {node: string, at_ms: number, words: string}[], healthy_ms?: number, unwell?: string,
+ *   words: string, last_words?: string}} Task
  * @typedef {{number: number, job: {command: string[], image?: {name: string}}}} Version
  * @typedef {{version: number, open?: boolean, past?: Version[], failed?: {version: number, why: string}}} Rollout
- * @typedef {{job: {name: string, command: string[], count: number, stays?: boolean, image?: {name: string},
+ * @typedef {{job: {name: string, command: string[], count: number, queue?: string, stays?: boolean, image?: {name: string},
  *   scaling?: {min: number, max: number, requests: number}}, state: string, submitted_ms: number, rollout?: Rollout,
  *   tasks: Task[], why: string, open_requests?: number}} Detail
  */
 
-/** A graph reaches back for so long. */
-const RANGE_S = 900;
 /** Lines of a task's output that are shown. */
 const LINES_MAX = 10;
-/** Between two looks at a graph. */
-const GRAPHS_EVERY_MS = 5000;
+const LOGS_EVERY_MS = 2000;
 
-/** @type {{of: string, at: number, made: Node[]}} */
-let graphs = { of: "", at: 0, made: [] };
+/** @param {string} word */
+export function state_of(word) {
+  if (word === "failed") return bad(word);
+  return word === "runs" ? good(word) : word === "waits" ? warn(word) : word;
+}
 
 /** @param {{command: string[], image?: {name: string}}} job */
 function program(job) {
-  return [job.image?.name ?? "", ...job.command].filter(Boolean).join(" ");
+  return make("code", [job.image?.name ?? "", ...job.command].filter(Boolean).join(" "));
 }
 
 /** @param {Task} task */
 function health(task) {
-  if (task.unwell) return `✕ ${task.unwell}`;
-  return task.healthy_ms ? `well for ${duration(Date.now() - task.healthy_ms)}` : "";
+  if (task.unwell) return bad(task.unwell);
+  return task.healthy_ms ? good(`well for ${duration(Date.now() - task.healthy_ms)}`) : "";
 }
 
 /** @param {Detail} found */
-function facts({ job, rollout, submitted_ms, open_requests }) {
+function about({ job, rollout, submitted_ms, open_requests }) {
   const { scaling } = job;
   const load = open_requests === undefined ? "no balancer tells of its load" : `${Math.round(open_requests)} requests are open`;
   const size = scaling
     ? `${job.count}, of ${scaling.min} to ${scaling.max}: ${load}, and an instance is to have ${scaling.requests}`
     : String(job.count);
-  const version = rollout?.version ? `${rollout.version}${rollout.open ? ", which is being rolled out" : ""}` : "";
-  /** @type {[string, string][]} */
-  const all = [
+  return facts([
     ["Runs", program(job)],
     [job.stays ? "Instances" : "Tasks", size],
-    ["Version", version],
-    ["Given up", rollout?.failed ? `✕ version ${rollout.failed.version}: ${rollout.failed.why}` : ""],
+    ["Version", rollout?.version ? `${rollout.version}${rollout.open ? ", which is being rolled out" : ""}` : ""],
+    ["Given up", rollout?.failed ? bad(`version ${rollout.failed.version}: ${rollout.failed.why}`) : ""],
+    ["Queue", job.queue ?? ""],
     ["Since", clock(submitted_ms)],
-  ];
-  const shown = all.filter(([, text]) => text).flatMap(([name, text]) => [make("dt", name), make("dd", text)]);
-  return make("dl", ...shown);
+    ["Serves as", job.stays ? link_to("services", job.name) : ""],
+  ]);
 }
 
 /**
  * How a service was: what people look at first when it is slow.
- * @param {string} name
- * @param {number | null} at
+ * @param {import("./base.js").Place} place
  */
-async function history(name, at) {
-  const of = JSON.stringify(name);
-  const key = `${of} ${at}`;
-  if (graphs.of === key && Date.now() - graphs.at < GRAPHS_EVERY_MS) return graphs.made;
-  const wanted = [
-    ["Instances that are well", `max(synod_service_instances{service=${of}, state="well"})`],
-    ["Open requests at all balancers", `max(synod_service_open_requests{service=${of}})`],
-  ];
-  const made = await Promise.all(
-    wanted.map(async ([title = "", promql = ""]) => {
-      const { lines, picture } = await series(promql, at, RANGE_S);
-      const shown = lines.length ? picture : make_with("p", { class: "quiet" }, "Nothing is known of this time.");
-      return make("section", make("h2", title), shown);
-    }),
-  );
-  graphs = { of: key, at: Date.now(), made: [make_with("div", { class: "halves" }, ...made)] };
-  return graphs.made;
+function history(place) {
+  const of = `{service=${JSON.stringify(place.thing)}}`;
+  return charts(place, [
+    ["Instances", `max by (state) (synod_service_instances${of})`, "count"],
+    ["Open requests at all balancers", `max(synod_service_open_requests${of})`, "count"],
+  ]);
 }
 
 /**
  * The last that its tasks have written.
  * @param {string} job
  */
-async function logs(job) {
-  /** @type {{task: number, stdout?: string, stderr?: string, error?: string}[]} */
-  const all = await ask(`/synod/job/logs?${new URLSearchParams({ job })}`);
+function logs(job) {
+  /** @type {{value?: {task: number, stdout?: string, stderr?: string, error?: string}[], why?: string}} */
+  const { value, why } = aside(`logs ${job}`, LOGS_EVERY_MS, () => ask(`/synod/job/logs?${new URLSearchParams({ job })}`));
   const last = (text = "") => (text ? make("pre", text.trimEnd().split("\n").slice(-LINES_MAX).join("\n")) : "");
-  const rows = all.map(({ task, stdout, stderr, error }) => [String(task), error ? `✕ ${error}` : last(stdout), last(stderr)]);
-  return table(["Number", "Standard output", "Standard error"], rows, "None has begun.");
+  const one = (/** @type {NonNullable<typeof value>[number]} */ { task, stdout, stderr, error }) => {
+    const nothing = error ? bad(error) : stdout || stderr ? "" : "It has written nothing.";
+    return make("li", facts([[`Task ${task}`, nothing], [`Task ${task}`, last(stdout)], [`Errors of ${task}`, last(stderr)]]));
+  };
+  return section("Latest output", value?.length ? make("ol.list.logs", ...value.map(one)) : quiet(why ?? (value ? "None has begun." : "…")));
 }
 
-/**
- * @param {HTMLElement} root
- * @param {import("./base.js").Moment} when
- */
-export async function one_job(root, { thing, at }) {
+/** @param {import("./base.js").Place} place */
+export async function one_job(place) {
+  const name = place.thing;
   /** @type {Detail} */
-  const found = await ask(`/synod/jobs?${new URLSearchParams({ job: thing })}`);
-  const tasks = found.tasks.map((task, number) => {
-    const last = task.last_words ? make("pre", task.last_words) : "";
-    return [String(number), task.words, health(task), last];
-  });
-  const ends = found.tasks.flatMap((task, number) =>
-    (task.before ?? []).map((run) => ({ at: run.at_ms, cells: [clock(run.at_ms), String(number), run.node, run.words] })),
-  );
-  ends.sort((one, other) => other.at - one.at);
+  const found = await ask(`/synod/jobs?${new URLSearchParams({ job: name })}`);
+  const { stays } = found.job;
+  const [tasks, pages] = paged(place, found.tasks.map((task, number) => ({ number, ...task })));
+  const rows = tasks.map((task) => [String(task.number), task.words, health(task), task.last_words ? make("pre", task.last_words) : ""]);
+  const ends = found.tasks.flatMap((task, number) => (task.before ?? []).map((run) => ({ number, ...run })));
+  const latest = ends.sort((one, other) => other.at_ms - one.at_ms).slice(0, A_PAGE);
+  const ended = latest.map(({ at_ms, number, node, words }) => [clock(at_ms), String(number), link_to("nodes", node), words]);
   const past = (found.rollout?.past ?? []).map(({ number, job }) => [String(number), program(job)]);
-  root.replaceChildren(
-    make("h2", found.job.name),
-    facts(found),
-    ...(found.why ? [make("p", `✕ ${found.why}`)] : []),
-    table(["Number", "State", "Health", "Last words"], tasks, "It has no tasks."),
-    ...(found.job.stays ? await history(thing, at) : []),
-    make("h2", "Latest output"),
-    await logs(thing),
-    make("h2", "Runs that ended"),
-    table(["When", "Number", "Node", "How"], ends.map(({ cells }) => cells), "None."),
-    ...(found.job.stays ? [make("h2", "Earlier versions"), table(["Version", "Runs"], past, "None.")] : []),
-  );
+  const goes_on = ["runs", "waits"].includes(found.state);
+  const before = stays
+    ? story_of(place, ["deployment"], ({ cause, node }) => OF_SERVICES.includes(cause) && node === name)
+    : "";
+  return [
+    title(name, state_of(found.state), goes_on && stays ? button("restart", name) : "", goes_on ? button("stop", name) : ""),
+    found.why && section("Why it waits", make("pre", found.why)),
+    before ? make("div.halves", section("", about(found)), before) : section("", about(found)),
+    section(stays ? "Instances" : "Tasks", table(["Number", "State", "Health", "Last words"], rows, "It has no tasks."), pages),
+    stays ? history(place) : "",
+    logs(name),
+    ended.length ? section("Runs that ended", table(["When", "Number", "Node", "How"], ended, "")) : "",
+    past.length ? section("Earlier versions", table(["Version", "Runs"], past, "")) : "",
+  ];
 }

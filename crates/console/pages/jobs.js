@@ -1,15 +1,18 @@
 // @ts-check
 // What the cluster runs, why something waits, and what the nodes have left.
 
-import { ask, clock, link_to, make, table } from "./base.js";
-import { one_job } from "./job.js";
+import { button } from "./actions.js";
+import { ask } from "./ask.js";
+import { choice, clock, counted, link_to, make, paged, quiet, search, section, table, title } from "./base.js";
+import { charts } from "./graph.js";
+import { one_job, state_of } from "./job.js";
 
 /**
  * @typedef {{cores: number, memory: number, gpus: number}} Amounts
- * @typedef {{node: string, whole: Amounts, free: Amounts}} Machine
- * @typedef {{queue: string, share: number}} Queue
  * @typedef {{job: string, state: string, queue: string, submitted_ms: number, waiting: number,
  *   running: number, done: number, failed: number, why: string}} Job
+ * @typedef {{nodes: {node: string, whole: Amounts, free: Amounts}[], queues: {queue: string, share: number}[],
+ *   jobs: Job[], states: Record<string, number>, drained: string[]}} Report
  */
 
 /**
@@ -23,43 +26,46 @@ function part(free, whole) {
 }
 
 /** @param {Job} job */
-function state(job) {
-  return job.state === "failed" ? `✕ ${job.state}` : job.state;
+function row({ job, state, queue, submitted_ms, waiting, running, done, failed, why }) {
+  const counts = Object.entries({ waiting, running, done, failed }).filter(([, count]) => count);
+  const tasks = counts.map(([word, count]) => `${count} ${word}`).join(", ");
+  return [link_to("jobs", job), state_of(state), tasks, queue, clock(submitted_ms), why.split("\n")[0] ?? ""];
+}
+
+/** @param {Report} report */
+function machines({ nodes, drained }) {
+  const rows = nodes.map(({ node, whole, free }) => [
+    link_to("nodes", node),
+    part(free.cores / 1000, whole.cores / 1000),
+    part(free.memory / 2 ** 30, whole.memory / 2 ** 30),
+    part(free.gpus / 1000, whole.gpus / 1000),
+    button(drained.includes(node) ? "undrain" : "drain", node),
+  ]);
+  return section("Machines", make("div.scrolls", table(["Node", "Cores free", "GiB free", "GPUs free", ""], rows, "No node takes jobs.")));
 }
 
 /** @type {import("./base.js").Page} */
 export const jobs = {
   title: "Jobs",
-  lives: true,
-  async show(root, when) {
-    if (when.thing) {
-      await one_job(root, when);
-      return;
-    }
-    /** @type {{nodes: Machine[], queues: Queue[], jobs: Job[]}} */
-    const found = await ask("/synod/jobs");
-    const all = found.jobs.map((job) => [
-      link_to("jobs", job.job),
-      state(job),
-      `${job.waiting} wait, ${job.running} run, ${job.done} done, ${job.failed} failed`,
-      job.queue,
-      clock(job.submitted_ms),
-      job.why,
-    ]);
-    const nodes = found.nodes.map(({ node, whole, free }) => [
-      node,
-      part(free.cores / 1000, whole.cores / 1000),
-      part(free.memory / 2 ** 30, whole.memory / 2 ** 30),
-      part(free.gpus / 1000, whole.gpus / 1000),
-    ]);
+  every_ms: 2000,
+  async show(place) {
+    if (place.thing) return one_job(place);
+    const [find, state] = [place.asked.get("find") ?? "", place.asked.get("state") ?? ""];
+    /** @type {Report} */
+    const found = await ask(`/synod/jobs?${new URLSearchParams({ find, state })}`);
+    const total = Object.values(found.states).reduce((sum, count) => sum + count, 0);
+    const states = Object.entries(found.states).map(([word, count]) => /** @type {[string, string]} */ ([word, `${word} ${count}`]));
+    const [shown, pages] = paged(place, found.jobs);
+    const fit = state ? (found.states[state] ?? 0) : total;
+    const cut = fit > found.jobs.length ? quiet(`These are the latest of ${fit.toLocaleString()}. The search finds the others.`) : "";
     const queues = found.queues.map(({ queue, share }) => [queue, `${(share * 100).toFixed(1)} %`]);
     const heads = ["Job", "State", "Tasks", "Queue", "Submitted", "Why it waits"];
-    root.replaceChildren(
-      table(heads, all, "There are no jobs."),
-      make("h2", "Nodes"),
-      table(["Node", "Cores free", "GiB free", "GPUs free"], nodes, "No node takes jobs."),
-      make("h2", "Queues"),
-      table(["Queue", "Share of the cluster"], queues, "No queue has anything."),
-    );
+    return [
+      title("Jobs", counted(total, "job")),
+      search(place, "A part of the name", choice(place, "state", [["", "All"], ...states])),
+      find || state ? "" : make("div.halves", charts(place, [["Tasks", "max by (state) (synod_job_tasks)", "count"]]), machines(found)),
+      section("", table(heads, shown.map(row), find || state ? "No job fits." : "There are no jobs."), pages, cut),
+      section("Queues", table(["Queue", "Share of the cluster"], queues, "No queue has anything.")),
+    ];
   },
 };

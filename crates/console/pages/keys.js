@@ -1,92 +1,81 @@
 // @ts-check
-// The keyspace in pages: what begins with some words, and one value.
+// The keyspace in pages: what begins with some words, and one key with its earlier values.
 
-import { ask, base64_of, make, make_with, table, text_of } from "./base.js";
+import { ask, base64_of, bytes_of, keys_below, text_of } from "./ask.js";
+import { A_PAGE, counted, facts, link_to, make, search, section, size, table, title } from "./base.js";
+
+/** @typedef {import("./ask.js").Pair} Pair */
+
+const EARLIER_MAX = 10;
+/** Characters of an earlier value that are shown. */
+const EARLIER_CHARS = 300;
 
 /**
- * @typedef {{key: string, value?: string, version?: string, mod_revision?: string,
- *   lease?: string}} Pair
- * @typedef {{kvs?: Pair[], count?: string, more?: boolean}} Found
+ * The link to the next keys, if there are more.
+ * @param {import("./base.js").Place} place
+ * @param {import("./ask.js").Found} found
  */
-
-const A_PAGE = 100;
-
-/** The first key behind all that begin so; the whole rest where there is none. @param {Uint8Array} prefix */
-function end_of(prefix) {
-  for (let i = prefix.length - 1; i >= 0; i--) {
-    const byte = prefix[i] ?? 0;
-    if (byte < 255) return new Uint8Array([...prefix.slice(0, i), byte + 1]);
-  }
-  return new Uint8Array([0]);
+export function next_keys(place, { more, kvs = [] }) {
+  const asked = { ...Object.fromEntries(place.asked), from: kvs.at(-1)?.key ?? "" };
+  return more ? make("p", link_to(place.page, place.thing, "Next", asked)) : "";
 }
 
-/** @param {string} base64 */
-const bytes_of = (base64) => Uint8Array.from(atob(base64), (c) => c.charCodeAt(0));
-
 /**
- * @param {string} key
- * @param {HTMLElement} where
+ * @param {string} key in base64
+ * @param {number} revision 0: the newest
+ * @returns {Promise<Pair | undefined>}
  */
-async function show_value(key, where) {
-  /** @type {Found} */
-  const found = await ask("/v3/kv/range", { key, serializable: true });
-  const pair = found.kvs?.[0];
-  if (!pair) return where.replaceChildren(make("p", "It was deleted meanwhile."));
-  const lease = pair.lease && pair.lease !== "0" ? `, lease ${BigInt(pair.lease).toString(16)}` : "";
-  where.replaceChildren(
-    make("h2", text_of(pair.key)),
-    make_with("p", { class: "quiet" }, `version ${pair.version}, revision ${pair.mod_revision}${lease}`),
-    make("pre", text_of(pair.value)),
-  );
+const pair_at = async (key, revision) => (await ask("/v3/kv/range", { key, revision, serializable: true })).kvs?.[0];
+
+/** The versions before this one, as far as they are not compacted. @param {Pair} pair */
+async function earlier(pair) {
+  const all = [];
+  for (let last = pair; all.length < EARLIER_MAX && Number(last.version) > 1; ) {
+    const before = await pair_at(pair.key, Number(last.mod_revision) - 1).catch(() => undefined);
+    if (!before) break;
+    all.push((last = before));
+  }
+  return all;
+}
+
+/** @param {import("./base.js").Place} place */
+async function one_key({ thing, asked }) {
+  const pair = await pair_at(asked.get("bytes") ?? base64_of(thing), 0);
+  if (!pair) return [title(thing, "There is no such key.")];
+  const about = facts([
+    ["Key", thing],
+    ["Version", `${pair.version}, of revision ${pair.mod_revision}`],
+    ["Made at", `revision ${pair.create_revision}`],
+    ["Lease", Number(pair.lease) ? BigInt(pair.lease ?? 0).toString(16) : ""],
+  ]);
+  const rows = (await earlier(pair)).map((one) => [one.version ?? "", one.mod_revision ?? "", text_of(one.value).slice(0, EARLIER_CHARS)]);
+  const none = pair.version === "1" ? "It was written once." : "They are compacted.";
+  return [
+    title(thing, size(bytes_of(pair.value).length)),
+    make("div.halves", section("Value", make("pre", text_of(pair.value))), section("", about)),
+    section("Earlier values", table(["Version", "Revision", "Value"], rows, none)),
+  ];
 }
 
 /** @type {import("./base.js").Page} */
 export const keys = {
   title: "Keys",
-  lives: false,
-  async show(root) {
-    const field = /** @type {HTMLInputElement} */ (
-      make_with("input", { id: "prefix", type: "search", autocomplete: "off", spellcheck: "false" })
-    );
-    const [list, value] = [make("div"), make("div")];
-    const form = make_with("form", { class: "ask" }, make_with("label", { for: "prefix" }, "Begins with"), field, make("button", "Show"));
-    let asked = 0;
-    const look = async (/** @type {Uint8Array} */ from, /** @type {Uint8Array} */ end) => {
-      const mine = ++asked;
-      const request = {
-        key: base64_of(from.length ? from : new Uint8Array([0])),
-        range_end: base64_of(end),
-        limit: String(A_PAGE),
-        keys_only: true,
-        serializable: true,
-      };
-      /** @type {Found} */
-      const found = await ask("/v3/kv/range", request);
-      if (mine !== asked) return;
-      const rows = (found.kvs ?? []).map((pair) => {
-        const open = make_with("button", { class: "link", type: "button" }, text_of(pair.key));
-        open.addEventListener("click", () => void show_value(pair.key, value));
-        return [open, pair.version ?? "", pair.mod_revision ?? ""];
-      });
-      const last = found.kvs?.at(-1)?.key;
-      const next = make_with("button", { type: "button" }, `Next ${A_PAGE}`);
-      next.addEventListener("click", () => void look(new Uint8Array([...bytes_of(last ?? ""), 0]), end));
-      list.replaceChildren(
-        make_with("p", { class: "quiet" }, `${found.count ?? 0} keys from here on`),
-        table(["Key", "Version", "Revision"], rows, "No key begins so."),
-        ...(found.more && last ? [next] : []),
-      );
-    };
-    const begin = () => {
-      const prefix = new TextEncoder().encode(field.value);
-      return look(prefix, end_of(prefix));
-    };
-    form.addEventListener("submit", (event) => {
-      event.preventDefault();
-      void begin();
+  every_ms: 0,
+  async show(place) {
+    if (place.thing) return one_key(place);
+    const from = place.asked.get("from");
+    // Whoever may read only some keys needs the field to get to them.
+    const found = await keys_below(place.asked.get("find") ?? "", from, { limit: A_PAGE, keys_only: true }).catch((/** @type {Error} */ error) => error);
+    const field = search(place, "What the keys begin with");
+    if (found instanceof Error) return [title("Keys", found.message), field];
+    const rows = (found.kvs ?? []).map(({ key, version = "", mod_revision = "" }) => {
+      const text = text_of(key);
+      return [link_to("keys", text, text, { bytes: base64_of(text) === key ? "" : key }), version, mod_revision];
     });
-    field.addEventListener("input", () => void begin());
-    root.replaceChildren(form, make_with("div", { class: "halves" }, list, value));
-    await begin();
+    return [
+      title("Keys", counted(Number(found.count ?? 0), "key") + (from ? " from here on" : "")),
+      field,
+      section("", table(["Key", "Version", "Revision"], rows, "No key begins so."), next_keys(place, found)),
+    ];
   },
 };

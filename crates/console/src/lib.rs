@@ -6,18 +6,24 @@
 //!
 //! **Must not know**: how a verdict is found.
 
+mod changes;
 mod members;
+mod pages;
 mod record;
+mod registry;
 mod signals;
+mod sizes;
 
 use bytes::Bytes;
+pub use changes::{Things, kept_timeline, setting};
 use http::{HeaderValue, Response, StatusCode, header};
 use members::Members;
+pub use pages::{Rooted, is_root};
 pub use record::Recording;
-use record::services;
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
-use synod_diagnose::{Jobs, ZooKeeper, judge};
+use synod_diagnose::{Jobs, ZooKeeper};
 use synod_host::Handle;
 use synod_http::{Body, Caller, Counts, Front, Need, Request, about_node};
 
@@ -28,28 +34,7 @@ pub const SIGNALS: &str = "/synod/signals";
 pub type Ask =
     Arc<dyn Fn(String) -> Pin<Box<dyn Future<Output = Option<Bytes>> + Send>> + Send + Sync>;
 
-const HTML: &str = "text/html; charset=utf-8";
-const CSS: &str = "text/css; charset=utf-8";
-const SCRIPT: &str = "text/javascript; charset=utf-8";
-
-const PAGES: &[(&str, &str, &[u8])] = &[
-    ("/console", HTML, include_bytes!("../pages/index.html")),
-    ("/console/console.css", CSS, include_bytes!("../pages/console.css")),
-    ("/console/console.js", SCRIPT, include_bytes!("../pages/console.js")),
-    ("/console/base.js", SCRIPT, include_bytes!("../pages/base.js")),
-    ("/console/now.js", SCRIPT, include_bytes!("../pages/now.js")),
-    ("/console/incidents.js", SCRIPT, include_bytes!("../pages/incidents.js")),
-    ("/console/keys.js", SCRIPT, include_bytes!("../pages/keys.js")),
-    ("/console/sessions.js", SCRIPT, include_bytes!("../pages/sessions.js")),
-    ("/console/services.js", SCRIPT, include_bytes!("../pages/services.js")),
-    ("/console/jobs.js", SCRIPT, include_bytes!("../pages/jobs.js")),
-    ("/console/job.js", SCRIPT, include_bytes!("../pages/job.js")),
-    ("/console/graph.js", SCRIPT, include_bytes!("../pages/graph.js")),
-    ("/console/alerts.js", SCRIPT, include_bytes!("../pages/alerts.js")),
-    ("/console/objects.js", SCRIPT, include_bytes!("../pages/objects.js")),
-    ("/console/query.js", SCRIPT, include_bytes!("../pages/query.js")),
-    ("/console/zookeeper.js", SCRIPT, include_bytes!("../pages/zookeeper.js")),
-];
+const TEXT: &str = "text/plain; charset=utf-8";
 
 /// What a page of the console may load and reach: this node.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
@@ -66,6 +51,10 @@ pub struct Own {
     pub election_ms: u64,
     /// Bytes of the first cell's keyspace at which writes are refused; 0: none.
     pub quota_bytes: u64,
+    /// Its settings by name, each as [`setting`] gives it.
+    pub settings: BTreeMap<String, String>,
+    /// What else can be changed in the cluster, beside members, cells, users and services.
+    pub things: fn(&Handle) -> Things,
     /// Its clients.
     pub clients: Arc<Counts>,
     /// What it tells of jobs.
@@ -84,29 +73,28 @@ pub fn route(front: &mut Front, handle: &Handle, ask: Ask, own: Own) -> Recordin
     let watched = signals::watch(handle.clone(), own.clone());
     let members = Members::new(handle.clone(), watched, ask);
     let recording = Recording::begin(&members, &own);
+    tokio::spawn(sizes::try_links(members.clone()));
     let all = members.clone();
     front.route(SIGNALS, about_node, move |request: Request, _: Caller| {
-        let (all, of) = (all.clone(), asked_for(request.uri().query(), "of="));
+        let (all, of) = (all.clone(), asked_for(&request, "of"));
+        let bytes = asked_for(&request, "bytes").and_then(|bytes| bytes.parse::<usize>().ok());
         async move {
-            match of {
-                None => json(&all.watched.signals()),
-                Some(id) => match all.one(&id).await {
-                    Some(signals) => json(&signals),
-                    None => refuse(StatusCode::NOT_FOUND, "that member does not answer here"),
-                },
+            match (of, bytes) {
+                (Some(id), _) => all.one(&id).await.map_or_else(no_answer, |told| json(&told)),
+                (None, Some(bytes)) => page(TEXT, vec![b' '; bytes.min(sizes::LARGE_BYTES)].into()),
+                (None, None) => json(&all.watched.signals()),
             }
         }
     });
+    front.route("/synod/node/events", about_node, move |request: Request, _: Caller| {
+        let (members, name) = (members.clone(), asked_for(&request, "name").unwrap_or_default());
+        async move { members.events(&name).await.map_or_else(no_answer, |text| page(TEXT, text)) }
+    });
     let record = recording.clone();
     front.route("/synod/diagnosis", about_node, move |request: Request, _: Caller| {
-        let (members, record) = (members.clone(), record.clone());
-        let at = asked_for(request.uri().query(), "at=");
+        let (record, at) = (record.clone(), asked_for(&request, "at"));
         async move {
-            let Some(at) = at else {
-                let mut found = judge(members.nodes().await, &services(&members.handle));
-                record.date(&mut found);
-                return json(&found);
-            };
+            let Some(at) = at else { return json(&record.now().await) };
             let found = match at.parse() {
                 Ok(at) => record.at(at).await,
                 Err(_) => Err(format!("at={at} is not a number of milliseconds since 1970")),
@@ -114,28 +102,29 @@ pub fn route(front: &mut Front, handle: &Handle, ask: Ask, own: Own) -> Recordin
             found.unwrap_or_else(|why| refuse(StatusCode::BAD_REQUEST, &why))
         }
     });
-    let record = recording.clone();
-    front.route("/synod/incidents", about_node, move |_: Request, _: Caller| {
-        let all = record.incidents();
-        async move { json(&all) }
+    let mut known = |path, answer: fn(&Recording, &Request) -> Response<Body>| {
+        let record = recording.clone();
+        front.route(path, about_node, move |request: Request, _: Caller| {
+            std::future::ready(answer(&record, &request))
+        });
+    };
+    known("/synod/incidents", |record, _| json(&record.incidents()));
+    known("/synod/changes", |record, _| json(&record.changes()));
+    known("/synod/checks", |record, request| {
+        json(&record.registry().turns(&asked_for(request, "service").unwrap_or_default()))
     });
-    front.route(
-        "/console",
-        |_| Need::Nothing,
-        async |request: Request, _: Caller| {
-            let path = request.uri().path().trim_end_matches('/');
-            match PAGES.iter().find(|(known, ..)| *known == path) {
-                Some((_, kind, text)) => page(kind, Bytes::from_static(text)),
-                None => refuse(StatusCode::NOT_FOUND, "404 page not found"),
-            }
-        },
-    );
+    front.route(pages::CONSOLE, |_| Need::Nothing, pages::file);
     recording
 }
 
-/// What the query says after this.
-fn asked_for(query: Option<&str>, name: &str) -> Option<String> {
-    query?.split('&').find_map(|pair| pair.strip_prefix(name)).map(str::to_owned)
+/// What the query of a request says for this name.
+pub fn asked_for(request: &Request, name: &str) -> Option<String> {
+    let mut pairs = form_urlencoded::parse(request.uri().query()?.as_bytes());
+    pairs.find(|(known, _)| known == name).map(|(_, value)| value.into_owned())
+}
+
+fn no_answer() -> Response<Body> {
+    refuse(StatusCode::NOT_FOUND, "that member does not answer here")
 }
 
 fn refuse(status: StatusCode, why: &str) -> Response<Body> {

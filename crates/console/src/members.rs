@@ -2,33 +2,57 @@
 
 use crate::signals::{Watched, id, unix_ms};
 use crate::{Ask, SIGNALS};
+use bytes::Bytes;
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 use synod_diagnose::{End, Node, Signals};
 use synod_host::Handle;
+use tokio::net::TcpStream;
 
 /// A member that others hear, and that is too busy to answer, is still what it told so shortly before.
 const TOLD_WITHIN: Duration = Duration::from_secs(10);
 /// Who ends waits no longer for others to take notice.
-const NOTICE_WITHIN: Duration = Duration::from_millis(500);
+const NOTICE_WITHIN: Duration = Duration::from_secs(1);
+/// A member that is still heard so long after it said that it ends is taken to run again. It may only be
+/// slow to end, so its words are forgotten later.
+const ENDED_WITHIN: Duration = Duration::from_secs(10);
+const ENDED_AT_LAST: Duration = Duration::from_secs(60);
+/// A machine that refuses a connection does so at once.
+const REFUSED_WITHIN: Duration = Duration::from_millis(200);
 
 /// The members, as this node can ask them.
 #[derive(Clone)]
 pub(crate) struct Members {
     pub handle: Handle,
     pub watched: Watched,
-    ask: Ask,
+    pub ask: Ask,
     /// Members that ended, by id: why, and when they said so.
     ended: Arc<Mutex<BTreeMap<String, (String, Instant)>>>,
     /// What each told last, and when.
     last: Arc<Mutex<BTreeMap<String, (Node, Instant)>>>,
+    /// Members that start, and since when.
+    starting: Arc<Mutex<BTreeMap<String, Instant>>>,
+}
+
+/// Whether the machine at this URL says that nobody listens there.
+async fn is_closed(url: &str) -> bool {
+    let address = url.split_once("://").map_or(url, |(_, address)| address);
+    let dialled = tokio::time::timeout(REFUSED_WITHIN, TcpStream::connect(address)).await;
+    dialled.is_ok_and(|dialled| dialled.is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused))
+}
+
+/// An event that tells of members by their ids, in their names.
+pub(crate) fn in_names(event: String, nodes: &[Node]) -> String {
+    let known = nodes.iter().filter(|node| !node.name.is_empty());
+    known.fold(event, |event, node| event.replace(&format!("n{}", node.id), &node.name))
 }
 
 impl Members {
     pub fn new(handle: Handle, watched: Watched, ask: Ask) -> Members {
-        let (ended, last) = Default::default();
-        Members { handle, watched, ask, ended, last }
+        let (ended, last, starting) = Default::default();
+        Members { handle, watched, ask, ended, last, starting }
     }
 
     fn ended(&self) -> MutexGuard<'_, BTreeMap<String, (String, Instant)>> {
@@ -46,7 +70,7 @@ impl Members {
     }
 
     /// Members with their ids and names, and where clients reach them.
-    fn list(&self) -> Vec<Node> {
+    pub fn list(&self) -> Vec<Node> {
         let published = self.handle.published();
         let all = published.members().values().map(|member| {
             let url = member.client_urls.first().cloned().unwrap_or_default();
@@ -72,6 +96,15 @@ impl Members {
             let peers = node.signals.iter().flat_map(|signals| &signals.peers);
             peers.into_iter().any(|p| p.id == other.id && p.connected && !p.suspected)
         };
+        for i in 0..nodes.len() {
+            let ago = Duration::from_millis(nodes[i].ended.as_ref().map_or(0, |end| end.ago_ms));
+            if ago > ENDED_WITHIN && nodes.iter().any(|by| reaches(by, &nodes[i])) {
+                nodes[i].ended = None;
+                if ago > ENDED_AT_LAST {
+                    self.ended().remove(&nodes[i].id);
+                }
+            }
+        }
         let asked: BTreeMap<String, (String, String)> = nodes
             .iter()
             .filter(|node| node.signals.is_none() && node.ended.is_none())
@@ -82,20 +115,26 @@ impl Members {
             })
             .collect();
         if !asked.is_empty() {
+            let straight: BTreeMap<String, String> =
+                nodes.iter().map(|node| (node.id.clone(), node.instead.clone())).collect();
             let (silent, others) = nodes.into_iter().partition(|n| asked.contains_key(&n.id));
             let told = self.ask_each(silent, |node| asked[&node.id].1.clone()).await;
             let told = told.into_iter().map(|node| {
                 let by = node.signals.as_ref().map_or(String::new(), |_| asked[&node.id].0.clone());
-                Node { by, ..node }
+                let instead = straight.get(&node.id).cloned().unwrap_or_default();
+                Node { by, instead, ..node }
             });
             nodes = told.chain(others).collect();
             nodes.sort_by(|a, b| a.name.cmp(&b.name));
         }
+        self.mark_starting(&mut nodes).await;
         let mut last = self.last();
         for node in &mut nodes {
             if node.signals.is_some() {
                 last.insert(node.id.clone(), (node.clone(), Instant::now()));
             } else if asked.contains_key(&node.id)
+                && node.starts_ms.is_none()
+                && node.instead.is_empty()
                 && let Some((before, at)) = last.get(&node.id)
                 && at.elapsed() < TOLD_WITHIN
             {
@@ -105,7 +144,38 @@ impl Members {
         nodes
     }
 
-    fn is_own(&self, node: &Node) -> bool {
+    /// A node opens its port for peers first, and that for clients when it has read its data. One that stands
+    /// still has both open, and one that does not run neither.
+    async fn mark_starting(&self, nodes: &mut [Node]) {
+        let own =
+            nodes.iter().find(|node| self.is_own(node)).and_then(|node| node.signals.as_ref());
+        let peers = own.map(|own| own.peers.clone()).unwrap_or_default();
+        let mut starts = Vec::new();
+        for node in nodes.iter().filter(|node| node.signals.is_none()) {
+            let Some(peer) = peers.iter().find(|peer| peer.id == node.id) else { continue };
+            // One that stops closes them in the other order.
+            let stops = node.ended.is_some() && !peer.mute;
+            if !peer.refused && !peer.another && !stops && is_closed(&node.url).await {
+                starts.push(node.id.clone());
+            }
+        }
+        let mut starting = self.starting.lock().unwrap_or_else(PoisonError::into_inner);
+        starting.retain(|id, _| starts.contains(id));
+        for node in nodes.iter_mut().filter(|node| starts.contains(&node.id)) {
+            let since = starting.entry(node.id.clone()).or_insert_with(Instant::now);
+            node.starts_ms = Some(since.elapsed().as_millis() as u64);
+        }
+    }
+
+    /// The latest decisions and slow requests of the member with this name.
+    pub async fn events(&self, name: &str) -> Option<Bytes> {
+        let nodes = self.list();
+        let node = nodes.iter().find(|node| node.name == name)?;
+        let text = (self.ask)(format!("{}/synod/events", node.url)).await?;
+        Some(in_names(String::from_utf8_lossy(&text).into_owned(), &nodes).into())
+    }
+
+    pub fn is_own(&self, node: &Node) -> bool {
         node.id == id(Some(self.handle.id()))
     }
 
@@ -131,7 +201,9 @@ impl Members {
         let answer = (self.ask)(url).await;
         let signals = answer.and_then(|a| serde_json::from_slice::<Signals>(&a).ok());
         // After a disk was lost another member answers at the same address.
-        let signals = signals.filter(|told| told.id.is_empty() || told.id == node.id);
+        let instead = signals.as_ref().map(|told| told.id.clone()).filter(|id| *id != node.id);
+        let instead = instead.unwrap_or_default();
+        let signals = signals.filter(|_| instead.is_empty());
         // Half of the way there and back lies before its answer.
         let middle = asked.midpoint(unix_ms(SystemTime::now())) as i64;
         let told = signals.as_ref().map_or(0, |signals| signals.clock_ms) as i64;
@@ -148,7 +220,7 @@ impl Members {
             .get(&node.id)
             .map(|(why, at)| End { why: why.clone(), ago_ms: at.elapsed().as_millis() as u64 });
         let signals = signals.filter(|_| end.is_none());
-        Node { signals, ahead_ms, ended: end, ..node }
+        Node { signals, ahead_ms, ended: end, instead, ..node }
     }
 
     /// What one member tells, if it answers: for another that does not reach it, or for itself, so that it
@@ -156,7 +228,9 @@ impl Members {
     pub async fn one(&self, id: &str) -> Option<Signals> {
         let node = self.list().into_iter().find(|node| node.id == id)?;
         let url = format!("{}{SIGNALS}", node.url);
-        self.ask(node, url).await.signals
+        // It goes on if the member that ends stops waiting for the answer.
+        let members = self.clone();
+        tokio::spawn(async move { members.ask(node, url).await }).await.ok()?.signals
     }
 
     /// Lets the others know why this node ends.

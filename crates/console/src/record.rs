@@ -1,28 +1,36 @@
 //! What the members tell, noted once a second on this node's disk: so a node that is gone, and a
 //! moment that has passed, can still be judged.
 
-use crate::members::Members;
+use crate::changes::{self, Things};
+use crate::members::{Members, in_names};
+use crate::registry::Registry;
 use crate::signals::unix_ms;
 use crate::{Own, json};
 use http::Response;
+use serde_json::Value;
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 use synod_base::NodeId;
-use synod_diagnose::{Diagnosis, History, Node, Past, Record, Release, Service, judge, successor};
+use synod_diagnose::{
+    Changed, Diagnosis, History, NO_INODES, Past, Record, Service, Timeline, judge, successor,
+};
 use synod_host::Handle;
 use synod_http::Body;
 use synod_recorder::Recorder;
-use synod_services::registry;
 
 const NOTE_EVERY: Duration = Duration::from_secs(1);
 /// A record tells of a moment that is no more than so many seconds later.
 const GAP_S: u64 = 10;
 /// Records that may wait for the disk. One that hangs drops later ones, and holds nobody up.
 const WAITING_MAX: usize = 8;
-/// Services are looked at so many times less often than nodes.
-const SERVICES_RARER: u64 = 5;
+/// After a look at the keyspace comes a pause that is so many times as long, and no longer than this.
+const PAUSE_TIMES: u32 = 200;
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// Incidents that are told of and kept, and how often they are written while one goes on.
+const INCIDENTS_MAX: usize = 200;
+const INCIDENTS_EVERY: Duration = Duration::from_secs(10);
 /// A disk that does not take the last words within this time goes without them.
 const LAST_WORDS_WITHIN: Duration = Duration::from_millis(500);
 /// The record takes no more than this part of the disk, and none that has not so many times the room.
@@ -39,58 +47,50 @@ const HAND_OVER_WITHIN: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub struct Recording(Arc<Shared>);
 
-/// A record for the disk, and whom to tell that it is there.
-type ToWrite = (Record, Option<SyncSender<()>>);
+/// What goes to the disk.
+enum ToWrite {
+    /// With whom to tell that it is there.
+    Record(Record, Option<SyncSender<()>>),
+    Timeline(Timeline),
+    /// With the present time.
+    Incidents(Vec<Value>, u64),
+}
 
 struct Shared {
     name: String,
     members: Members,
     dir: PathBuf,
     history: Mutex<History>,
+    /// Incidents of the processes before this one.
+    earlier: Vec<Value>,
+    timeline: Mutex<Timeline>,
+    registry: Registry,
     /// To the thread that writes; nothing is recorded without it.
     writer: Option<SyncSender<ToWrite>>,
 }
 
-/// The services that users have registered, as this node's copy of the keyspace has them.
-pub(crate) fn services(handle: &Handle) -> Vec<Service> {
-    let mut all: Vec<Service> = Vec::new();
-    for instance in registry::known_here(handle, "").unwrap_or_default() {
-        if all.last().is_none_or(|last| last.name != instance.service) {
-            all.push(Service { name: instance.service.clone(), ..Service::default() });
-        }
-        let Some(service) = all.last_mut() else { continue };
-        let healthy = u32::from(instance.is_healthy());
-        service.instances += 1;
-        service.healthy += healthy;
-        let (needs, version) = (&instance.record.needs, &instance.record.version);
-        let is_new = |need: &&String| !service.needs.contains(need);
-        let new: Vec<String> = needs.iter().filter(is_new).cloned().collect();
-        service.needs.extend(new);
-        if !version.is_empty() {
-            let known = service.releases.iter_mut().find(|release| release.version == *version);
-            match known {
-                Some(release) => {
-                    release.instances += 1;
-                    release.healthy += healthy;
-                }
-                None => service.releases.push(Release {
-                    version: version.clone(),
-                    instances: 1,
-                    healthy,
-                }),
-            }
-        }
-        if !instance.is_healthy() && service.why.is_empty() {
-            service.why = instance.silent.unwrap_or(instance.record.why);
-        }
-    }
-    all
+/// When something that has to be read from the keyspace is read again: not unless it was written, and the
+/// longer it takes, the more rarely.
+struct Pace {
+    applied: Option<u64>,
+    next: Instant,
 }
 
-/// An event that tells of members by their ids, in their names.
-fn in_names(event: String, nodes: &[Node]) -> String {
-    let known = nodes.iter().filter(|node| !node.name.is_empty());
-    known.fold(event, |event, node| event.replace(&format!("n{}", node.id), &node.name))
+impl Pace {
+    fn new() -> Pace {
+        Pace { applied: None, next: Instant::now() }
+    }
+
+    /// Whether it is due; then it counts as begun, and the time is given.
+    fn begin(&mut self, handle: &Handle) -> Option<Instant> {
+        let (now, applied) = (Instant::now(), Some(handle.published().applied()));
+        (now >= self.next && std::mem::replace(&mut self.applied, applied) != applied)
+            .then_some(now)
+    }
+
+    fn end(&mut self, begun: Instant) {
+        self.next = begun + (begun.elapsed() * PAUSE_TIMES).min(PAUSE_MAX);
+    }
 }
 
 impl Recording {
@@ -106,6 +106,9 @@ impl Recording {
         let published = handle.published();
         let name = published.members().get(&handle.id()).map(|member| member.name.clone());
         let writer = (bytes > 0).then(|| {
+            // The thread says so if the folder cannot be made.
+            let _ = std::fs::create_dir_all(&dir);
+            let _ = members.watched.new_settings.set(changes::new_settings(&dir, &own.settings));
             let (to, records) = sync_channel(WAITING_MAX);
             let (dir, before) = (dir.clone(), members.watched.before.clone());
             let write = move || write(&dir, bytes, &records, |end| drop(before.set(end)));
@@ -120,31 +123,59 @@ impl Recording {
         let history = Mutex::default();
         let (name, members) = (name.unwrap_or_default(), members.clone());
         let writer = writer.flatten();
-        let recording = Recording(Arc::new(Shared { name, members, dir, history, writer }));
-        tokio::spawn(recording.clone().note(own.heal));
+        let timeline = Mutex::new(changes::kept_timeline(&dir));
+        let registry = Registry::new(handle.clone());
+        let earlier = changes::kept_incidents(&dir);
+        let shared = Shared { name, members, dir, history, earlier, timeline, registry, writer };
+        let recording = Recording(Arc::new(shared));
+        tokio::spawn(recording.clone().note(own.heal, own.things));
         recording
     }
 
-    async fn note(self, heal: bool) {
+    async fn note(self, heal: bool, things: fn(&Handle) -> Things) {
         let handle = &self.0.members.handle;
         let mut healed: Option<Instant> = None;
-        let mut since = handle.started();
-        let mut all_services = Vec::new();
-        for round in 0_u64.. {
+        let (mut since, mut kept) = (handle.started(), Instant::now());
+        let mut all_services: Vec<Service> = Vec::new();
+        let (mut of_services, mut of_things, mut applied) = (Pace::new(), Pace::new(), None);
+        loop {
             tokio::time::sleep(NOTE_EVERY).await;
-            if round.is_multiple_of(SERVICES_RARER) {
-                all_services = services(handle);
+            // A check settles without a write.
+            if all_services.iter().any(|service| !service.flapping.is_empty()) {
+                of_services.applied = None;
+            }
+            if let Some(begun) = of_services.begin(handle) {
+                all_services = self.0.registry.services();
+                of_services.end(begun);
             }
             let all = self.0.members.nodes().await;
             let now = SystemTime::now();
+            self.timeline().hear(unix_ms(now), &all);
+            let mut seen = Things::new();
+            if changes::is_current(handle, &all, &mut applied) {
+                seen = changes::things(handle, &all_services);
+                if let Some(begun) = of_things.begin(handle) {
+                    let handle = handle.clone();
+                    seen.extend(
+                        tokio::task::spawn_blocking(move || things(&handle))
+                            .await
+                            .unwrap_or_default(),
+                    );
+                    of_things.end(begun);
+                }
+            }
+            self.compare(unix_ms(now), seen);
             let found = judge(all, &all_services);
             let (begun, ended) = self.history().look(unix_ms(now), &found);
-            for past in begun {
-                let Past { incident, .. } = past;
+            let is_due = !found.incidents.is_empty() && kept.elapsed() > INCIDENTS_EVERY;
+            if is_due || !begun.is_empty() || !ended.is_empty() {
+                kept = Instant::now();
+                self.keep(|| ToWrite::Incidents(self.incidents(), unix_ms(now)));
+            }
+            for Past { incident, .. } in begun {
                 tracing::warn!(cause = incident.cause, node = incident.node, "an incident began");
             }
-            for past in ended {
-                let Past { incident, .. } = past;
+            for Past { incident, .. } in ended {
                 tracing::info!(cause = incident.cause, node = incident.node, "an incident is over");
             }
             let events = handle.events_after(since);
@@ -165,10 +196,23 @@ impl Recording {
                 events,
                 end: String::new(),
             };
-            if let Some(writer) = &self.0.writer {
-                // The disk may hang: then this one is lost.
-                let _ = writer.try_send((record, None));
-            }
+            self.keep(|| ToWrite::Record(record, None));
+        }
+    }
+
+    /// Has it written, if this node records. The disk may hang: then it is lost.
+    fn keep(&self, what: impl FnOnce() -> ToWrite) {
+        if let Some(writer) = &self.0.writer {
+            let _ = writer.try_send(what());
+        }
+    }
+
+    /// Notes what has changed of these things, and keeps the timeline if it has something new.
+    fn compare(&self, at_ms: u64, things: Things) {
+        let mut timeline = self.timeline();
+        things.into_iter().for_each(|(kind, all)| timeline.look(at_ms, kind, all));
+        if timeline.take_unsaved() {
+            self.keep(|| ToWrite::Timeline(timeline.clone()));
         }
     }
 
@@ -198,6 +242,14 @@ impl Recording {
         self.0.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn timeline(&self) -> std::sync::MutexGuard<'_, Timeline> {
+        self.0.timeline.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn registry(&self) -> &Registry {
+        &self.0.registry
+    }
+
     /// Bytes that are free on the disk of each node that tells, by its name.
     pub async fn free_disks(&self) -> Vec<(String, u64)> {
         let nodes = self.0.members.nodes().await.into_iter();
@@ -206,27 +258,44 @@ impl Recording {
 
     /// Notes why the node ends, and tells the others.
     pub async fn end(&self, why: &str) {
+        // The system has one error for a disk without bytes and one without inodes.
+        let inodes = synod_host::machine::inodes(self.0.members.handle.data_dir());
+        let lacks = why.contains("No space left") && inodes.is_some_and(|(_, free)| free == 0);
+        let why = &if lacks { format!("{why}; {NO_INODES}") } else { why.to_owned() };
         self.0.members.end(why).await;
         let Some(writer) = &self.0.writer else { return };
         let (at_ms, by) = (unix_ms(SystemTime::now()), self.0.name.clone());
         let record = Record { at_ms, by, end: why.to_owned(), ..Record::default() };
         let (done, written) = sync_channel(1);
-        if writer.try_send((record, Some(done))).is_ok() {
+        if writer.try_send(ToWrite::Record(record, Some(done))).is_ok() {
             let _ = written.recv_timeout(LAST_WORDS_WITHIN);
         }
     }
 
-    /// Incidents of this life of the node, the newest first.
-    pub(crate) fn incidents(&self) -> Vec<Past> {
-        self.history().all()
+    /// The latest incidents that this node has seen, the newest first.
+    pub(crate) fn incidents(&self) -> Vec<Value> {
+        let mut all = self.history().all();
+        let timeline = self.timeline();
+        for past in &mut all {
+            past.incident.change = timeline.fitting(&past.incident, past.from_ms);
+        }
+        let own = all.iter().map(|past| serde_json::json!(past));
+        own.chain(self.0.earlier.iter().cloned()).take(INCIDENTS_MAX).collect()
     }
 
-    /// Says since when each incident is there.
-    pub(crate) fn date(&self, found: &mut Diagnosis) {
-        let history = self.history();
-        for incident in &mut found.incidents {
-            incident.since_ms = history.since(incident);
-        }
+    /// What was changed, the newest first.
+    pub(crate) fn changes(&self) -> Vec<Changed> {
+        self.timeline().all()
+    }
+
+    /// How the cluster is, since when each incident is there, and after which change.
+    pub(crate) async fn now(&self) -> Diagnosis {
+        let mut found = judge(self.0.members.nodes().await, &self.0.registry.services());
+        let (history, now_ms) = (self.history(), unix_ms(SystemTime::now()));
+        found.incidents.iter_mut().for_each(|incident| incident.since_ms = history.since(incident));
+        drop(history);
+        self.timeline().blame(&mut found, now_ms);
+        found
     }
 
     /// How the cluster was at a moment.
@@ -244,7 +313,8 @@ impl Recording {
         }
         let record: Record = serde_json::from_slice(&record.bytes).map_err(|e| e.to_string())?;
         let (at_ms, events) = (record.at_ms, record.events);
-        let found = judge(record.nodes, &record.services);
+        let mut found = judge(record.nodes, &record.services);
+        self.timeline().blame(&mut found, at_ms);
         let mut told = serde_json::to_value(&found).map_err(|e| e.to_string())?;
         told["at_ms"] = at_ms.into();
         told["events"] = serde_json::json!(events);
@@ -273,10 +343,20 @@ fn write(
             false => last.end,
         });
     }
-    let mut failed = false;
-    while let Ok((record, done)) = records.recv() {
-        let Ok(text) = serde_json::to_vec(&record) else { continue };
-        if let Err(e) = recorder.write(record.at_ms, &text)
+    let (mut failed, mut end) = (false, String::new());
+    while let Ok(next) = records.recv() {
+        let (written, done) = match next {
+            ToWrite::Timeline(timeline) => (changes::keep_timeline(dir, &timeline), None),
+            ToWrite::Incidents(all, now_ms) => (changes::keep_incidents(dir, all, now_ms), None),
+            ToWrite::Record(mut record, done) => {
+                // A node goes on noting while its last clients leave, and the last record says why it ended.
+                end = if record.end.is_empty() { end } else { record.end };
+                record.end = end.clone();
+                let Ok(text) = serde_json::to_vec(&record) else { continue };
+                (recorder.write(record.at_ms, &text), done)
+            }
+        };
+        if let Err(e) = written
             && !std::mem::replace(&mut failed, true)
         {
             tracing::warn!(file = %dir.display(), error = %e, "a record was not written");

@@ -1,7 +1,7 @@
 //! This node's signals, looked at twice a second.
 
 use crate::Own;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use synod_base::NodeId;
@@ -21,6 +21,8 @@ const LATEST: usize = 6;
 const CHANGES: usize = 20;
 /// Kinds of requests that are told of.
 const ASKS: usize = 5;
+/// A clock that went back is told of for no longer: it may have been years ahead.
+const CLOCK_BACK_TOLD: Duration = Duration::from_secs(3_600);
 
 /// Sums as they stood at one look.
 struct Look {
@@ -29,6 +31,7 @@ struct Look {
     write_s: f64,
     io_s: f64,
     cpu_s: f64,
+    used_s: Option<f64>,
     memory_s: f64,
     late_s: f64,
     leases_expired: u64,
@@ -55,6 +58,10 @@ struct Past {
     leaderless: BTreeMap<u32, Instant>,
     /// Who waits for whom in a circle, if this node leads.
     deadlock: Vec<Waits>,
+    /// The latest time that the clock on the wall has shown, ms since 1970, and when.
+    latest: Option<(u64, Instant)>,
+    /// Members whose long answers do not arrive, by id.
+    large_lost: BTreeSet<String>,
 }
 
 /// What is known of this node.
@@ -65,6 +72,8 @@ pub(crate) struct Watched {
     past: Arc<Mutex<Past>>,
     /// How the process before this one ended.
     pub(crate) before: Arc<OnceLock<String>>,
+    /// Settings that differ from those of that process.
+    pub(crate) new_settings: Arc<OnceLock<Vec<String>>>,
     /// Why this one ends, once it does.
     ends: Arc<OnceLock<String>>,
     /// The clock on the wall may jump.
@@ -78,9 +87,8 @@ pub(crate) fn id(of: Option<NodeId>) -> String {
 
 /// Begins to watch, for as long as anybody may ask.
 pub(crate) fn watch(handle: Handle, own: Own) -> Watched {
-    let (before, ends) = Default::default();
-    let watched =
-        Watched { handle, own, past: Arc::default(), before, ends, since: Instant::now() };
+    let (past, before, new_settings, ends) = Default::default();
+    let watched = Watched { handle, own, past, before, new_settings, ends, since: Instant::now() };
     let (handle, past) = (watched.handle.clone(), Arc::downgrade(&watched.past));
     tokio::spawn(async move {
         while let Some(past) = past.upgrade() {
@@ -114,6 +122,14 @@ async fn find_deadlocks(handle: Handle, past: Weak<Mutex<Past>>) {
     }
 }
 
+/// Seconds of processors that this process has used. Linux counts hundredths, in the 14th and 15th field.
+fn used_s() -> Option<f64> {
+    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
+    // The second field is the program's name, which may have spaces.
+    let fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
+    fields.map(|ticks| Some(ticks.parse::<f64>().ok()? / 100.0)).sum()
+}
+
 fn look(handle: &Handle, past: &Mutex<Past>) {
     let (_, writes, write_s) = handle.metrics().journal_sync.read();
     let machine = synod_host::machine::read(handle.data_dir());
@@ -135,12 +151,17 @@ fn look(handle: &Handle, past: &Mutex<Past>) {
     let mut past = past.lock().unwrap_or_else(|e| e.into_inner());
     let at = Instant::now();
     past.memory = machine.memory;
+    let now_ms = unix_ms(SystemTime::now());
+    if past.latest.is_none_or(|(ms, when)| now_ms >= ms || at - when > CLOCK_BACK_TOLD) {
+        past.latest = Some((now_ms, at));
+    }
     past.looks.push_back(Look {
         at,
         writes,
         write_s,
         io_s,
         cpu_s,
+        used_s: used_s(),
         memory_s,
         late_s,
         leases_expired,
@@ -219,6 +240,11 @@ impl Watched {
         let _ = self.ends.set(why.to_owned());
     }
 
+    /// From now on it tells that the long answers of these members do not arrive.
+    pub fn lose_large(&self, members: BTreeSet<String>) {
+        self.past.lock().unwrap_or_else(|e| e.into_inner()).large_lost = members;
+    }
+
     /// How the node hears each of the others.
     fn peers(&self, past: &Past) -> Vec<Peer> {
         let handle = &self.handle;
@@ -241,6 +267,8 @@ impl Watched {
                 connected: connected.contains(&peer),
                 refused: silent.get(&peer) == Some(&Silence::Refuses),
                 mute: silent.get(&peer) == Some(&Silence::Accepts),
+                another: silent.get(&peer) == Some(&Silence::Another),
+                large_lost: past.large_lost.contains(&id(Some(peer))),
                 round_trip_ms: (to.trips_s - from.trips_s) * 1e3 / trips.max(1) as f64,
                 wire_ms: f64::from(to.segments.trip_us) / 1e3,
                 sent: sent.into(),
@@ -272,11 +300,15 @@ impl Watched {
             revision: published.revision(),
             writing_ms: handle.metrics().journal_writing.age().as_millis() as u64,
             disk: synod_host::machine::disk(handle.data_dir()).map(|(all, free)| (free, all)),
+            inodes: synod_host::machine::inodes(handle.data_dir()).map(|(all, free)| (free, all)),
             alarms: alarms_of(handle),
             cells: self.cells(&past),
             peers: self.peers(&past),
             memory: past.memory.map(|(all, free)| (free, all)),
             clock_ms: unix_ms(clock),
+            clock_back_ms: past.latest.map_or(0, |(ms, _)| ms.saturating_sub(unix_ms(clock))),
+            started_ms: unix_ms(handle.started()),
+            new_settings: self.new_settings.get().cloned().unwrap_or_default(),
             version: env!("CARGO_PKG_VERSION").into(),
             up_ms: up.as_millis() as u64,
             certificate_ends_s: self.certificate_ends_s(),
@@ -305,6 +337,8 @@ impl Watched {
             signals.write_ms = (last.write_s - from.write_s) * 1e3 / (signals.writes.max(1)) as f64;
             signals.io_wait = (last.io_s - first.io_s) / seconds;
             signals.cpu_wait = (last.cpu_s - first.cpu_s) / seconds;
+            signals.cpu_used =
+                last.used_s.zip(first.used_s).map(|(to, from)| (to - from) / seconds);
             signals.memory_wait = (last.memory_s - first.memory_s) / seconds;
             signals.late = (last.late_s - first.late_s) / seconds;
             signals.leases_ended = last.leases_expired.saturating_sub(first.leases_expired);

@@ -46,6 +46,7 @@ fn alarms(nodes: &[Node], cell: Option<&str>) -> Vec<Incident> {
             evidence,
             remedy,
             since_ms: None,
+            change: None,
         })
     };
     let of_it = cell.map_or(String::new(), |name| format!(" of cell {name}"));
@@ -103,6 +104,7 @@ fn leaderless(nodes: &[Node], name: &str) -> Option<Incident> {
                  most of its members have to run"
             .into(),
         since_ms: None,
+        change: None,
     })
 }
 

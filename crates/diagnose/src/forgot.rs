@@ -21,6 +21,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
         evidence: vec![signals.forgot.clone()],
         remedy: REMEDY.into(),
         since_ms: None,
+        change: None,
     };
     learns.map(incident).collect()
 }

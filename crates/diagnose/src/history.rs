@@ -106,6 +106,7 @@ mod tests {
             evidence: Vec::new(),
             remedy: String::new(),
             since_ms: None,
+            change: None,
         };
         let incidents = nodes.iter().map(incident).collect();
         Diagnosis { incidents, ..judge(Vec::new(), &[]) }

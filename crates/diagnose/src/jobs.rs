@@ -36,6 +36,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
         evidence: vec![evidence],
         remedy: remedy.into(),
         since_ms: None,
+        change: None,
     };
     if jobs.nodes == 0 {
         return vec![incident(

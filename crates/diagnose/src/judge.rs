@@ -1,7 +1,10 @@
 //! From signals to causes.
 
+use crate::changes::Changed;
 use crate::signals::{Node, Service, Signals};
-use crate::{cells, forgot, jobs, links, load, machine, runs_out, services, zookeeper};
+use crate::{
+    addresses, cells, forgot, jobs, links, load, machine, restarts, runs_out, services, zookeeper,
+};
 use serde::Serialize;
 
 /// A log's write is slow from here on, ms.
@@ -55,6 +58,9 @@ pub struct Incident {
     /// When it was seen first, ms since 1970, if that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since_ms: Option<u64>,
+    /// The last change before that which could cause it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub change: Option<Changed>,
 }
 
 /// Something that may become an incident.
@@ -83,9 +89,11 @@ pub struct Diagnosis {
 pub fn judge(nodes: Vec<Node>, services: &[Service]) -> Diagnosis {
     let mut incidents = Vec::new();
     incidents.extend(runs_out::certificates(&nodes));
+    incidents.extend(addresses::incident(&nodes));
     incidents.extend(no_quorum(&nodes));
     incidents.extend(cells::incidents(&nodes));
     incidents.extend(nodes.iter().filter_map(|node| links::down(node, &nodes)));
+    incidents.extend(links::narrow(&nodes));
     incidents.extend(links::cuts(&nodes));
     incidents.extend(nodes.iter().filter_map(|node| slow_disk(node, &nodes)));
     incidents.extend(machine::all(&nodes));
@@ -97,20 +105,24 @@ pub fn judge(nodes: Vec<Node>, services: &[Service]) -> Diagnosis {
     incidents.extend(load::deadlock(&nodes));
     incidents.extend(forgot::incidents(&nodes));
     incidents.extend(nodes.iter().filter_map(full_disk));
+    incidents.extend(nodes.iter().filter_map(runs_out::inodes));
     incidents.extend(runs_out::objects(&nodes));
     incidents.extend(zookeeper::incidents(&nodes));
     incidents.extend(services::incidents(services));
     incidents.extend(jobs::incidents(&nodes));
     let answering = nodes.iter().filter(|node| node.signals.is_some()).count();
-    let leader =
-        leader(&nodes).map_or("no node leads".into(), |node| format!("{} leads", node.name));
-    let count = format!("{answering} of {} nodes answer, {leader}", nodes.len());
+    let leader = leader(&nodes);
+    let leads = leader.map_or("no node leads".into(), |node| format!("{} leads", node.name));
+    let count = format!("{answering} of {} nodes answer, {leads}", nodes.len());
     let summary = match incidents.first() {
         None if answering < nodes.len() => format!("No fault is known, but only {count}."),
+        None if leader.is_none() => format!("No fault is known yet: {count}."),
         None => format!("All is well: {count}."),
         Some(worst) => format!("{} ({count}).", worst.what),
     };
     let mut warnings = warnings(&nodes);
+    warnings.extend(restarts::warnings(&nodes));
+    warnings.extend(machine::warnings(&nodes));
     warnings.extend(runs_out::versions(&nodes));
     warnings.extend(forgot::warnings(&nodes));
     warnings.extend(zookeeper::warnings(&nodes));
@@ -147,10 +159,6 @@ fn warnings(nodes: &[Node]) -> Vec<Warning> {
             what,
             "give all the same: who has less stands for election while the others still wait",
         );
-    }
-    for node in nodes.iter().filter(|node| links::is_stopped(node, nodes)) {
-        let remedy = "start it again; if it does not stay up, its log says why";
-        warn(format!("{} was told to stop a moment ago", node.name), remedy);
     }
     for (node, signals) in told(nodes) {
         let name = &node.name;
@@ -209,7 +217,7 @@ fn leader(nodes: &[Node]) -> Option<&Node> {
 }
 
 fn no_quorum(nodes: &[Node]) -> Option<Incident> {
-    if leader(nodes).is_some() {
+    if leader(nodes).is_some() || restarts::explain_no_leader(nodes) {
         return None;
     }
     let answering = told(nodes).count();
@@ -244,6 +252,7 @@ fn no_quorum(nodes: &[Node]) -> Option<Incident> {
         evidence: vec![format!("{answering} of {} nodes answer", nodes.len())],
         remedy,
         since_ms: None,
+        change: None,
     })
 }
 
@@ -264,6 +273,7 @@ fn full_disk(node: &Node) -> Option<Incident> {
         remedy: "free space on the disk with its data directory, or move that to a larger one"
             .into(),
         since_ms: None,
+        change: None,
     })
 }
 
@@ -316,15 +326,16 @@ fn slow_disk(node: &Node, nodes: &[Node]) -> Option<Incident> {
         evidence,
         remedy: format!("{first}check the device, and who else uses it"),
         since_ms: None,
+        change: None,
     })
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::signals::{Change, End, Peer};
 
-    fn cluster() -> Vec<Node> {
+    pub fn cluster() -> Vec<Node> {
         let names = ["n1", "n2", "n3"];
         let node = |name: &&str| {
             let others = names.iter().filter(|other| *other != name);
@@ -348,7 +359,7 @@ mod tests {
         names.iter().map(node).collect()
     }
 
-    fn causes(nodes: Vec<Node>) -> Vec<(&'static str, String, Certainty)> {
+    pub fn causes(nodes: Vec<Node>) -> Vec<(&'static str, String, Certainty)> {
         let judged = judge(nodes, &[]).incidents;
         judged.into_iter().map(|i| (i.cause, i.node, i.certainty)).collect()
     }
@@ -416,7 +427,7 @@ mod tests {
     }
 
     /// The cluster without n2, as the others hear it.
-    fn without_n2(peer: Peer) -> Vec<Node> {
+    pub fn without_n2(peer: Peer) -> Vec<Node> {
         let mut nodes = cluster();
         nodes[1].signals = None;
         for i in [0, 2] {
@@ -489,6 +500,15 @@ mod tests {
     }
 
     #[test]
+    fn a_link_that_takes_only_small_packets_has_one_verdict() {
+        let mut nodes = cluster();
+        let of_n3 = &mut nodes[0].signals.as_mut().expect("it answers").peers[1];
+        (of_n3.large_lost, of_n3.sent, of_n3.lost) = (true, 100, 0.2);
+        nodes[2].signals.as_mut().expect("it answers").peers[0].suspected = true;
+        assert_eq!(causes(nodes), [("large packets lost", "n1-n3".into(), Certainty::Likely)]);
+    }
+
+    #[test]
     fn a_slow_link_is_not_a_slow_node() {
         let mut nodes = cluster();
         for node in &mut nodes {
@@ -529,7 +549,14 @@ mod tests {
         let starved: &dyn Fn(&mut Signals) = &|s| (s.late, s.cpu_wait) = (0.6, 0.7);
         assert_eq!(with(starved, &[1]), [("short of CPU", "n2".into())]);
         assert_eq!(with(starved, &[0, 1, 2]), [("overload", String::new())]);
-        let swaps: &dyn Fn(&mut Signals) = &|s| s.memory_wait = 0.5;
+        let swaps: &dyn Fn(&mut Signals) = &|s| (s.memory_wait, s.memory) = (0.5, Some((8, 100)));
+        let waits: &dyn Fn(&mut Signals) = &|s| (s.memory_wait, s.memory) = (0.5, Some((81, 100)));
+        assert_eq!(with(waits, &[2]), []);
+        let back: &dyn Fn(&mut Signals) = &|s| s.clock_back_ms = 300_000;
+        assert_eq!(with(back, &[0, 1, 2]), [("clocks went back", String::new())]);
+        assert_eq!(with(back, &[1]), [], "it was set right");
+        let no_inodes: &dyn Fn(&mut Signals) = &|s| s.inodes = Some((3, 1_000_000));
+        assert_eq!(with(no_inodes, &[1]), [("inodes used up", "n2".into())]);
         assert_eq!(with(swaps, &[2]), [("short of memory", "n3".into())]);
         let stood: &dyn Fn(&mut Signals) = &|s| s.stood_ms = 4_000;
         assert_eq!(with(stood, &[2]), [("node stood still", "n3".into())]);

@@ -7,7 +7,11 @@
 //!
 //! **Must not know**: sockets, clocks, and which fault a test has made.
 
+mod addresses;
+mod blame;
 mod cells;
+mod changes;
+mod checks;
 mod forgot;
 mod heal;
 mod history;
@@ -16,14 +20,18 @@ mod judge;
 mod links;
 mod load;
 mod machine;
+mod restarts;
 mod runs_out;
 mod services;
 mod signals;
 mod zookeeper;
 
+pub use changes::{Changed, Kind, Timeline};
+pub use checks::{Checked, Checks, Turn};
 pub use heal::successor;
 pub use history::{History, Past};
 pub use judge::{ASKED_TO, Certainty, Diagnosis, Incident, Warning, judge};
+pub use runs_out::NO_INODES;
 pub use signals::{
     Asks, Cell, Change, End, Jobs, Node, Peer, Record, Release, Service, Signals, Waits, ZooKeeper,
 };

@@ -1,8 +1,9 @@
 //! What members hear of each other: who is down, who stands still, and which of them are cut off.
 
 use crate::judge::{ASKED_TO, Certainty, Incident, told};
-use crate::machine;
+use crate::runs_out::{self, NO_INODES};
 use crate::signals::{End, Node, Peer, Signals};
+use crate::{addresses, machine, restarts};
 
 /// A connection breaks when the other end does not take what is sent for two seconds. One that is open
 /// although nothing was heard for longer leads to a process that stands still.
@@ -11,8 +12,6 @@ const STANDS_MS: u64 = 3_000;
 const STANDS_UNLOST_MS: u64 = 1_000;
 /// A node that is stopped hands leadership over so shortly before, ms.
 const HANDED_MS: u64 = 3_000;
-/// Who was told to stop is missed only after this, ms.
-const STOPPED_MS: u64 = 60_000;
 /// A round trip is long from here on, ms, if it is also so many times that of other links.
 const SLOW_MS: f64 = 50.0;
 const SLOW_TIMES: f64 = 5.0;
@@ -21,7 +20,7 @@ const BUSY_TIMES: f64 = 3.0;
 const LOST: f64 = 0.02;
 const LOST_MIN: f64 = 3.0;
 
-fn heard<'a>(signals: &'a Signals, node: &Node) -> Option<&'a Peer> {
+pub(crate) fn heard<'a>(signals: &'a Signals, node: &Node) -> Option<&'a Peer> {
     signals.peers.iter().find(|peer| peer.id == node.id)
 }
 
@@ -40,15 +39,13 @@ pub(crate) fn returns(node: &Node, nodes: &[Node]) -> bool {
         && told(nodes).any(|(_, signals)| heard(signals, node).is_some_and(|peer| peer.returns))
 }
 
-/// Whether it was stopped on purpose, and not long ago: most are started again at once.
-pub(crate) fn is_stopped(node: &Node, nodes: &[Node]) -> bool {
-    !returns(node, nodes)
-        && node.ended.as_ref().is_some_and(|end| end.why == ASKED_TO && end.ago_ms < STOPPED_MS)
-}
-
 /// A member that said why it ended.
 fn ended(node: &Node, end: &End, led: Option<String>) -> Incident {
     let (name, ago) = (&node.name, end.ago_ms / 1_000);
+    if end.why.ends_with(NO_INODES) {
+        let what = format!("{name} ended: its disk has no inodes left");
+        return runs_out::of_inodes(name, what, format!("it said {ago} s ago: {}", end.why));
+    }
     let asked = end.why == ASKED_TO;
     let what = match asked {
         true => format!("{name} does not run: {ASKED_TO}"),
@@ -71,6 +68,7 @@ fn ended(node: &Node, end: &End, led: Option<String>) -> Incident {
         evidence: [format!("it said so {ago} s ago")].into_iter().chain(led).collect(),
         remedy,
         since_ms: None,
+        change: None,
     }
 }
 
@@ -88,12 +86,16 @@ fn returning(node: &Node) -> Incident {
             "leave {name} running: it comes back by itself as soon as the cluster has a quorum without it"
         ),
         since_ms: None,
+        change: None,
     }
 }
 
 /// A member that does not answer who judges.
 pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
-    if node.signals.is_some() || is_stopped(node, nodes) {
+    if node.signals.is_some()
+        || restarts::is_away(node, nodes)
+        || addresses::is_misplaced(node, nodes)
+    {
         return None;
     }
     if returns(node, nodes) {
@@ -128,6 +130,11 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
             node.name
         );
         ("node down", Certainty::Certain, "does not run", remedy)
+    } else if node.starts_ms.is_some() && all(is_silent) {
+        evidence.push("its port for peers is open, and that for clients is not yet".into());
+        let remedy =
+            format!("look in {}'s log for what it waits for, and leave it running", node.name);
+        ("node starts slowly", Certainty::Likely, "has been starting for over a minute", remedy)
     } else if all(is_silent) && heard.iter().any(|(_, peer)| stands(peer)) {
         evidence.push("its machine takes what is sent to it, the process does not".into());
         let remedy = format!(
@@ -175,6 +182,7 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
         evidence,
         remedy,
         since_ms: None,
+        change: None,
     })
 }
 
@@ -192,6 +200,42 @@ fn led_before(node: &Node, signals: &Signals) -> Option<String> {
         .then(|| format!("it was the leader until {:.1} s ago", present.ago_ms as f64 / 1e3))
 }
 
+/// Whether short answers come over this link, and long ones do not.
+fn is_narrow(nodes: &[Node], a: &Node, b: &Node) -> bool {
+    let loses = |at: &Node, of: &Node| {
+        let tells = at.signals.as_ref().zip(of.signals.as_ref());
+        tells.is_some_and(|(signals, _)| heard(signals, of).is_some_and(|peer| peer.large_lost))
+    };
+    // A busy process answers now and then, whatever the size.
+    (loses(a, b) || loses(b, a)) && !machine::any_late(nodes)
+}
+
+/// Links on which packets above some size vanish. Heartbeats are small, so all seems well.
+pub(crate) fn narrow(nodes: &[Node]) -> Vec<Incident> {
+    let pairs =
+        nodes.iter().enumerate().flat_map(|(i, a)| nodes[i + 1..].iter().map(move |b| (a, b)));
+    let one = |(a, b): (&Node, &Node)| {
+        let (a, b) = (&a.name, &b.name);
+        Incident {
+            cause: "large packets lost",
+            node: format!("{a}-{b}"),
+            what: format!("Large messages do not arrive between {a} and {b}"),
+            certainty: Certainty::Likely,
+            harm: "heartbeats pass, but a large write or a snapshot stalls the link".into(),
+            evidence: vec![
+                "a long answer was lost three times, and short ones came in between".into(),
+            ],
+            remedy: format!(
+                "give {a}, {b} and the route between them one packet size (MTU), and let ICMP pass; \
+                 `ping -M do -s 1400` finds the limit"
+            ),
+            since_ms: None,
+            change: None,
+        }
+    };
+    pairs.filter(|(a, b)| is_narrow(nodes, a, b)).map(one).collect()
+}
+
 /// Members that both answer, and do not hear each other.
 pub(crate) fn cuts(nodes: &[Node]) -> Vec<Incident> {
     let all: Vec<(&Node, &Signals)> = told(nodes).collect();
@@ -200,7 +244,10 @@ pub(crate) fn cuts(nodes: &[Node]) -> Vec<Incident> {
         for (b, b_tells) in &all[i + 1..] {
             let (of_b, of_a) = (heard(a_tells, b), heard(b_tells, a));
             let silent = |peer: Option<&Peer>| peer.is_some_and(is_silent);
-            if !silent(of_b) && !silent(of_a) {
+            let is_explained = is_narrow(nodes, a, b)
+                || [a, b].iter().any(|node| addresses::is_misplaced(node, nodes))
+                || [*a_tells, *b_tells].into_iter().any(restarts::has_just_started);
+            if !silent(of_b) && !silent(of_a) || is_explained {
                 continue;
             }
             let words = |who: &Node, whom: &Node, peer: Option<&Peer>| match peer {
@@ -230,6 +277,7 @@ pub(crate) fn cuts(nodes: &[Node]) -> Vec<Incident> {
                     a.name, b.name
                 ),
                 since_ms: None,
+                change: None,
             });
         }
     }
@@ -265,7 +313,8 @@ pub(crate) fn slow(nodes: &[Node]) -> Vec<Incident> {
         });
         let others: Vec<f64> = others.map(|(_, _, trip)| *trip).collect();
         let usual = others.iter().copied().fold(0.0, f64::max);
-        if others.is_empty() || usual * SLOW_TIMES > *trip || loses(a, b) {
+        if others.is_empty() || usual * SLOW_TIMES > *trip || loses(a, b) || is_narrow(nodes, a, b)
+        {
             continue;
         }
         found.push(Incident {
@@ -280,6 +329,7 @@ pub(crate) fn slow(nodes: &[Node]) -> Vec<Incident> {
             ],
             remedy: "check that route; if it has to be so, raise election-ms on all nodes".into(),
             since_ms: None,
+            change: None,
         });
     }
     found
@@ -297,7 +347,7 @@ fn losses(nodes: &[Node]) -> Vec<(&Node, &Node, f64)> {
         for (b, b_tells) in &all[i + 1..] {
             // What one sends again, the other did not get, or its answer was lost.
             let part = lost(a_tells, b).max(lost(b_tells, a));
-            links.extend((part >= LOST).then_some((*a, *b, part)));
+            links.extend((part >= LOST && !is_narrow(nodes, a, b)).then_some((*a, *b, part)));
         }
     }
     links
@@ -325,6 +375,7 @@ pub(crate) fn lossy(nodes: &[Node]) -> Vec<Incident> {
         evidence,
         remedy,
         since_ms: None,
+        change: None,
     };
     if let Some(node) = sick {
         let name = &node.name;

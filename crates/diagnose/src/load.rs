@@ -82,6 +82,7 @@ pub(crate) fn deaf(nodes: &[Node]) -> Vec<Incident> {
         evidence: vec![format!("{streams} of its streams of watches are full")],
         remedy: format!("look whether {client} hangs, or let it watch fewer keys"),
         since_ms: None,
+        change: None,
     };
     all.map(one).collect()
 }
@@ -119,6 +120,7 @@ pub(crate) fn leases(nodes: &[Node]) -> Option<Incident> {
             harm,
             certainty,
             since_ms,
+            change: None,
         }),
         None => (ended >= LEASES).then(|| Incident {
             cause: "leases ended",
@@ -131,6 +133,7 @@ pub(crate) fn leases(nodes: &[Node]) -> Option<Incident> {
             harm,
             certainty,
             since_ms,
+            change: None,
         }),
     }
 }
@@ -165,6 +168,7 @@ pub(crate) fn collisions(nodes: &[Node]) -> Option<Incident> {
                  spread their writes over several keys"
                 .into(),
         since_ms: None,
+        change: None,
     })
 }
 
@@ -184,6 +188,7 @@ pub(crate) fn deadlock(nodes: &[Node]) -> Option<Incident> {
         evidence: why.collect(),
         remedy: "end one of them; and let all take these locks in the same order".into(),
         since_ms: None,
+        change: None,
     })
 }
 

@@ -1,14 +1,21 @@
 //! What a node's machine lacks: processors, memory, the right time.
 
-use crate::judge::{Certainty, Incident, told};
+use crate::judge::{Certainty, Incident, Warning, told};
 use crate::load;
 use crate::signals::{Node, Signals};
 
 /// The core's ticks come late for so much of the time: the process wants to run and cannot. Beside a
 /// compiler on each processor it is 0.02, beside eight programs on each 0.5.
 const LATE: f64 = 0.3;
+/// A node that uses less of a processor is not what keeps its machine busy.
+const OWN_LOAD: f64 = 0.25;
+/// With fewer writes to each log in three seconds, and fewer requests a second, hardly anybody waits.
+const IDLE_WRITES: u64 = 10;
+const IDLE_REQUESTS: f64 = 20.0;
 /// Tasks wait for memory for so much of the time: the machine swaps.
 const MEMORY_WAIT: f64 = 0.2;
+/// That counts only while less than this part can be had: a process in a small control group waits, too.
+const MEMORY_SCARCE: f64 = 0.25;
 /// Less memory than this part can be had.
 const MEMORY_LEFT: f64 = 0.03;
 /// So many of the files that a process may have open are too many.
@@ -25,6 +32,7 @@ pub(crate) fn all(nodes: &[Node]) -> Vec<Incident> {
     found.extend(told(nodes).filter_map(stood));
     found.extend(told(nodes).filter_map(files));
     found.extend(clocks(nodes));
+    found.extend(clocks_back(nodes));
     found
 }
 
@@ -48,6 +56,7 @@ fn incident(cause: &'static str, node: &str, what: String, harm: &str) -> Incide
         evidence: Vec::new(),
         remedy: String::new(),
         since_ms: None,
+        change: None,
     }
 }
 
@@ -74,8 +83,21 @@ fn percent(part: f64) -> String {
     format!("{:.0} %", part * 100.0)
 }
 
+/// Whether the process is known to leave its machine's processors to others.
+fn uses_little(signals: &Signals) -> bool {
+    signals.cpu_used.is_some_and(|used| used < OWN_LOAD)
+}
+
+/// Whether the cluster has next to nothing to do, so that a busy machine harms nobody yet.
+fn is_idle(nodes: &[Node]) -> bool {
+    told(nodes).all(|(_, s)| uses_little(s) && s.writes < IDLE_WRITES && s.requests < IDLE_REQUESTS)
+}
+
 /// One node that cannot run is short of processors; if most are, the load is too much.
 fn cpu(nodes: &[Node]) -> Vec<Incident> {
+    if is_idle(nodes) {
+        return Vec::new();
+    }
     let late: Vec<(&Node, &Signals)> = told(nodes).filter(|(_, s)| is_late(s)).collect();
     let evidence = |(node, signals): &(&Node, &Signals)| {
         let (late, waits) = (percent(signals.late), percent(signals.cpu_wait));
@@ -85,9 +107,13 @@ fn cpu(nodes: &[Node]) -> Vec<Incident> {
         )
     };
     if late.len() > 1 && late.len() * 2 > told(nodes).count() {
-        let what = "There is more to do than the nodes' processors can";
+        let by_others = late.iter().all(|(_, signals)| uses_little(signals));
+        let what = match by_others {
+            true => "Other programs take the nodes' processors",
+            false => "There is more to do than the nodes' processors can",
+        };
         let harm = "all requests take long, and elections may be held";
-        let (who, remedy) = load::culprit(&told(nodes).collect::<Vec<_>>()).unwrap_or_else(|| {
+        let (who, remedy) = load::culprit(&told(nodes).collect::<Vec<_>>()).filter(|_| !by_others).unwrap_or_else(|| {
             let remedy = "see `synod top` for what is asked, and what else runs on these machines; or give \
                           them more processors";
             (Vec::new(), remedy.into())
@@ -118,16 +144,13 @@ fn cpu(nodes: &[Node]) -> Vec<Incident> {
 
 fn memory((node, signals): (&Node, &Signals)) -> Option<Incident> {
     let part = signals.memory.map_or(1.0, |(free, all)| free as f64 / all.max(1) as f64);
-    if signals.memory_wait < MEMORY_WAIT && part >= MEMORY_LEFT {
+    let swaps = signals.memory_wait >= MEMORY_WAIT && part < MEMORY_SCARCE;
+    if !swaps && part >= MEMORY_LEFT {
         return None;
     }
     let name = &node.name;
     Some(Incident {
-        certainty: if signals.memory_wait >= MEMORY_WAIT {
-            Certainty::Certain
-        } else {
-            Certainty::Likely
-        },
+        certainty: if swaps { Certainty::Certain } else { Certainty::Likely },
         evidence: vec![
             format!("{} of its memory can be had", percent(part)),
             format!("tasks there wait for memory {} of the time", percent(signals.memory_wait)),
@@ -181,4 +204,68 @@ fn clocks(nodes: &[Node]) -> Vec<Incident> {
         })
     };
     told(nodes).filter_map(one).collect()
+}
+
+/// Nodes whose clocks show an earlier time than they have shown, and by how many seconds.
+fn behind_themselves(nodes: &[Node]) -> Vec<(&str, u64)> {
+    let back = told(nodes).filter(|(_, signals)| signals.clock_back_ms >= CLOCK_MS.unsigned_abs());
+    back.map(|(node, signals)| (&*node.name, signals.clock_back_ms / 1_000)).collect()
+}
+
+/// If most clocks go back together, none differs from the others.
+fn clocks_back(nodes: &[Node]) -> Option<Incident> {
+    let back = behind_themselves(nodes);
+    let longest = back.iter().map(|(_, seconds)| *seconds).max()?;
+    let words = |(name, seconds): &(&str, u64)| {
+        format!("{name}'s is {seconds} s behind the latest time that it has shown")
+    };
+    (back.len() * 2 > told(nodes).count()).then(|| Incident {
+        evidence: back.iter().map(words).collect(),
+        remedy: format!(
+            "check the time service (NTP) that they share. If the new time is right, wait {longest} s: \
+             samples are taken again then"
+        ),
+        ..incident(
+            "clocks went back",
+            "",
+            "The nodes' clocks went back".into(),
+            "new samples are refused as too old, so graphs and alerts stand still; keys and leases go on",
+        )
+    })
+}
+
+pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
+    let late = told(nodes).filter(|(_, signals)| is_late(signals) && is_idle(nodes));
+    let late = late.map(|(node, _)| Warning {
+        what: format!("{} waits for a processor, though it has little to do", node.name),
+        remedy: "see what else runs on its machine before more clients come".into(),
+    });
+    // One clock that went back was most likely set right.
+    let back = behind_themselves(nodes).into_iter().filter(|_| clocks_back(nodes).is_none());
+    let back = back.map(|(name, seconds)| Warning {
+        what: format!("{name}'s clock went back: it refuses new samples for {seconds} s more"),
+        remedy: "wait if its time is right now; the other nodes keep the series meanwhile".into(),
+    });
+    late.chain(back).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::judge::judge;
+    use crate::judge::tests::cluster;
+
+    #[test]
+    fn a_busy_machine_is_an_incident_only_while_the_cluster_is_used() {
+        let with = |writes, cpu_used| {
+            let mut nodes = cluster();
+            for own in nodes.iter_mut().flat_map(|node| &mut node.signals) {
+                (own.late, own.writes, own.cpu_used) = (0.6, writes, Some(cpu_used));
+            }
+            judge(nodes, &[])
+        };
+        let idle = with(0, 0.05);
+        assert_eq!((idle.incidents.len(), idle.warnings.len()), (0, 3));
+        assert!(with(100, 0.05).summary.starts_with("Other programs take"));
+        assert!(with(0, 0.9).summary.starts_with("There is more to do"));
+    }
 }

@@ -1,4 +1,4 @@
-//! What comes to its end without a fault of a machine: certificates, room for old versions, copies.
+//! What comes to its end without a fault of a machine: certificates, inodes, room for old versions, copies.
 
 use crate::judge::{Certainty, Incident, Warning, told};
 use crate::signals::{Node, Signals};
@@ -7,6 +7,37 @@ use crate::signals::{Node, Signals};
 const USED_PART: f64 = 0.8;
 /// Of what is used, when old versions are much of it.
 const OLD_PART: f64 = 0.3;
+/// Inodes are used up if fewer are free than this, and than this part of all.
+const INODES_MIN: u64 = 1_000;
+const INODES_PART: f64 = 0.02;
+/// What a node adds to its last words if that is so.
+pub const NO_INODES: &str = "its disk has no inodes left";
+
+/// A disk with free bytes takes no new file without an inode.
+pub(crate) fn inodes(node: &Node) -> Option<Incident> {
+    let ((free, all), name) = (node.signals.as_ref()?.inodes?, &node.name);
+    (free < INODES_MIN && (free as f64) < all as f64 * INODES_PART).then(|| {
+        let what = format!("{name}'s disk has hardly any inodes left");
+        of_inodes(name, what, format!("{free} of {all} inodes are free"))
+    })
+}
+
+pub(crate) fn of_inodes(name: &str, what: String, evidence: String) -> Incident {
+    Incident {
+        cause: "inodes used up",
+        node: name.into(),
+        what,
+        certainty: Certainty::Certain,
+        harm: format!("{name} cannot run without new files, however many bytes are free"),
+        evidence: vec![evidence],
+        remedy: format!(
+            "find the many small files on that disk (`du --inodes -x`), and move those that are not in \
+             {name}'s data directory; start {name} again if it has ended"
+        ),
+        since_ms: None,
+        change: None,
+    }
+}
 
 /// A certificate that has ended: whoever shows it is refused, also by the other members.
 pub(crate) fn certificates(nodes: &[Node]) -> Option<Incident> {
@@ -27,6 +58,7 @@ pub(crate) fn certificates(nodes: &[Node]) -> Option<Incident> {
                  themselves. With a cluster file, restart the node"
             .into(),
         since_ms: None,
+        change: None,
     })
 }
 
@@ -49,6 +81,7 @@ pub(crate) fn objects(nodes: &[Node]) -> Vec<Incident> {
                      write the objects anew"
                 .into(),
             since_ms: None,
+            change: None,
         }
     };
     lost.map(one).collect()

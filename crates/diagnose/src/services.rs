@@ -7,14 +7,22 @@ use crate::judge::{Certainty, Incident, Warning};
 use crate::signals::{Release, Service};
 use std::collections::BTreeSet;
 
+/// Instances that an incident names.
+const NAMED_MAX: usize = 5;
+
 impl Service {
     /// Nobody can use it.
     fn is_down(&self) -> bool {
-        self.instances > 0 && self.healthy == 0
+        self.instances > 0 && self.steady() == 0
     }
 
     fn fails(&self) -> bool {
-        self.healthy < self.instances
+        self.steady() < self.instances
+    }
+
+    /// Instances that are healthy, and not only for a moment.
+    fn steady(&self) -> u32 {
+        self.healthy.saturating_sub(self.flapping_healthy)
     }
 }
 
@@ -74,6 +82,7 @@ pub(crate) fn incidents(all: &[Service]) -> Vec<Incident> {
         gone(all).into_iter().map(|(name, by)| gone_one(name, &by)).collect();
     for service in all.iter().filter(|service| service.fails() && !suffers(all, service)) {
         found.extend(match service.is_down() {
+            true if !service.flapping.is_empty() => Some(flaps(service)),
             true => Some(down(service, &victims(all, &service.name))),
             false => bad_release(service),
         });
@@ -99,6 +108,7 @@ fn incident(cause: &'static str, service: &str, what: String, harm: String) -> I
         evidence: Vec::new(),
         remedy: format!("`synod service list {service}` shows the reason of each instance"),
         since_ms: None,
+        change: None,
     }
 }
 
@@ -120,6 +130,24 @@ fn down(service: &Service, victims: &[&str]) -> Incident {
         evidence.push(format!("one says: {}", service.why));
     }
     Incident { evidence, ..incident("service down", name, what, harm_with(victims)) }
+}
+
+const STEADY_IT: &str =
+    "run the check by hand to see why it fails; if it is only slow, give it more time";
+
+/// It comes and goes, and no instance stays.
+fn flaps(service: &Service) -> Incident {
+    let name = &service.name;
+    let words = |(instance, times): &(String, u32)| {
+        format!("the check of {instance} has failed {times} times of late, and passed in between")
+    };
+    let says = (!service.why.is_empty()).then(|| format!("one says: {}", service.why));
+    let what = format!("The check of the service {name} passes and fails in turn");
+    Incident {
+        evidence: service.flapping.iter().take(NAMED_MAX).map(words).chain(says).collect(),
+        remedy: STEADY_IT.into(),
+        ..incident("check flaps", name, what, "requests for it are refused now and then".into())
+    }
 }
 
 /// All instances of a release fail, and all others are well.
@@ -156,7 +184,10 @@ pub(crate) fn warnings(all: &[Service]) -> Vec<Warning> {
     let mut found = Vec::new();
     for service in all {
         let name = &service.name;
-        if service.fails()
+        if let Some((instance, _)) = service.flapping.first().filter(|_| !service.is_down()) {
+            let what = format!("The check of {instance} of {name} passes and fails in turn");
+            found.push(Warning { what, remedy: STEADY_IT.into() });
+        } else if service.fails()
             && !service.is_down()
             && !suffers(all, service)
             && bad_release(service).is_none()
@@ -225,6 +256,21 @@ mod tests {
             told,
             ["1 of 3 instances of db fails", "web needs the service cache, which has no instance"]
         );
+    }
+
+    #[test]
+    fn a_check_that_flaps_has_one_verdict_whether_it_passes_or_not() {
+        for healthy in [0, 1] {
+            let with = |steady| Service {
+                flapping: vec![("w1".into(), 3)],
+                flapping_healthy: healthy,
+                ..service("web", 1 + steady, healthy + steady, &[])
+            };
+            assert_eq!(causes(&[with(0)]), [("check flaps", "web".into())]);
+            assert_eq!(causes(&[with(1)]), []);
+            let told = warnings(&[with(1)]);
+            assert!(told.len() == 1 && told[0].what.starts_with("The check of w1"), "{told:?}");
+        }
     }
 
     #[test]

@@ -30,6 +30,8 @@ pub struct Signals {
     pub io_wait: f64,
     /// The same for processors.
     pub cpu_wait: f64,
+    /// How much of one processor its process used, if it tells.
+    pub cpu_used: Option<f64>,
     /// How late the core's ticks came, as a part of the time: it wanted to run, and could not.
     pub late: f64,
     /// The longest time for which the whole process stood still, ms.
@@ -40,6 +42,12 @@ pub struct Signals {
     pub memory_wait: f64,
     /// Wall-clock time, ms since 1970; 0: not told.
     pub clock_ms: u64,
+    /// By how much that is behind the latest time that it has shown, ms.
+    pub clock_back_ms: u64,
+    /// When the process started, ms since 1970; 0: not told.
+    pub started_ms: u64,
+    /// Settings that differ from those of the process before it, in words.
+    pub new_settings: Vec<String>,
     /// Its release.
     pub version: String,
     /// Since when the process runs, ms.
@@ -50,6 +58,8 @@ pub struct Signals {
     pub ends: String,
     /// Bytes free on the disk with the data, and its size.
     pub disk: Option<(u64, u64)>,
+    /// Inodes that are free there, and all.
+    pub inodes: Option<(u64, u64)>,
     /// Files and connections that its process has open, and how many it may have.
     pub files: Option<(u64, u64)>,
     /// Alarms that are raised in the cluster: `NOSPACE`, `CORRUPT`.
@@ -184,6 +194,10 @@ pub struct Peer {
     pub refused: bool,
     /// Whether its machine took the connection then, and the process said nothing.
     pub mute: bool,
+    /// Whether a member answered then that is not this one.
+    pub another: bool,
+    /// Whether short answers of it arrive, and long ones do not.
+    pub large_lost: bool,
     /// Mean round trip on the connection to it, ms; 0: not known.
     pub round_trip_ms: f64,
     /// The same between the two machines, whatever the processes do.
@@ -230,6 +244,12 @@ pub struct Node {
     /// What it said last, if it ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended: Option<End>,
+    /// The id of another member that answered in its place.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub instead: String,
+    /// For how long its peers' port has been open and its clients' port not yet, ms.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub starts_ms: Option<u64>,
 }
 
 /// Why a node ended, as it said itself.
@@ -258,6 +278,12 @@ pub struct Service {
     /// The releases that run, as far as its instances say.
     #[serde(default)]
     pub releases: Vec<Release>,
+    /// Instances whose checks pass and fail in turn, and how often they failed of late.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub flapping: Vec<(String, u32)>,
+    /// Those among these that are healthy now.
+    #[serde(default)]
+    pub flapping_healthy: u32,
 }
 
 /// Instances of a service with the same release.

@@ -34,6 +34,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
         evidence: vec![signals.zookeeper.no_session.clone()],
         remedy: "remove that cause: the clients try again by themselves".into(),
         since_ms: None,
+        change: None,
     });
     let losing = expired(nodes).into_iter().filter(|(_, count)| *count >= EXPIRED);
     let lost = losing.map(|(client, count)| Incident {
@@ -45,6 +46,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
         evidence: vec![format!("{count} times it came back when its session was over")],
         remedy: about_sessions(client),
         since_ms: None,
+        change: None,
     });
     refused.chain(lost).collect()
 }

@@ -1,13 +1,14 @@
 //! What a node tells of the cluster's jobs, from its own copy of their keys: metrics, a page for
 //! people, and what the diagnosis goes by.
 
-use crate::jobs;
+use crate::{job_list, jobs};
 use bytes::Bytes;
 use http::StatusCode;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use synod_client::Entry;
+use synod_console::asked_for;
 use synod_coord::{JOB_OFFICE, JOBS, prefix_range};
 use synod_diagnose::Jobs;
 use synod_host::Handle;
@@ -163,20 +164,20 @@ fn waits_s(load: &Load) -> u64 {
 
 /// The job that a request asks for; `None`: all.
 pub(crate) fn asked(request: &Request) -> Option<String> {
-    let query = request.uri().query().unwrap_or_default();
-    let mut pairs = form_urlencoded::parse(query.as_bytes());
-    pairs.find(|(name, _)| name == "job").map(|(_, job)| job.into_owned())
+    asked_for(request, "job")
 }
 
 /// The page with jobs, as this node knows them.
 pub(crate) fn route(front: &mut Front, handle: Handle) {
     front.route(PAGE, jobs::needs, move |request: Request, _: Caller| {
         let (handle, job) = (handle.clone(), asked(&request));
+        let [find, state] =
+            ["find", "state"].map(|name| asked_for(&request, name).unwrap_or_default());
         let report = move || {
             let view = read(&handle).map(|(view, _)| view).unwrap_or_default();
             match job {
                 Some(job) => view.detail(&job, now_ms()).map(|detail| serde_json::to_vec(&detail)),
-                None => Some(serde_json::to_vec(&view.report(now_ms()))),
+                None => Some(serde_json::to_vec(&job_list::report(&view, now_ms(), &find, &state))),
             }
         };
         async move {

@@ -1,14 +1,18 @@
 //! A node as a process: its settings, its APIs, and what runs beside them; the processes that are
 //! no members too (`synod proxy`, `synod worker`).
 
+mod actions;
 pub mod addresses;
+mod alerts;
 mod balancer_load;
 mod beginning;
 mod cells;
+mod changes;
 mod credentials;
 mod etcd;
 mod etcd_file;
 mod guard;
+mod job_list;
 mod job_load;
 mod job_logs;
 pub mod jobs;
@@ -36,6 +40,7 @@ pub use proxy::{
     DNS as PROXY_DNS, LISTEN as PROXY_LISTEN, PAGES as PROXY_PAGES, ProxyArgs, run as run_proxy,
 };
 pub use secure::{CertificateArgs, ClusterFileArgs};
+pub use synod_console::kept_timeline;
 pub use variables::of as variables_of;
 pub use worker::{WorkerArgs, run as run_worker};
 

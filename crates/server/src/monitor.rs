@@ -1,8 +1,8 @@
 //! Monitoring of a node: what it scrapes without being told, and where its pages are.
 
-use crate::Outcome;
 use crate::node::MEMBER_TOKEN;
 use crate::settings::{Settings, urls};
+use crate::{Outcome, alerts};
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -47,17 +47,24 @@ pub fn needs(request: &Request) -> Need {
     }
 }
 
-/// The monitor's API, below each of its paths, and what it counts.
-pub fn route(front: &mut Front, monitor: &Monitor) {
+/// The monitor's API, below each of its paths, and what it counts. `own`: this node's name, its member, and
+/// how it asks the others.
+pub fn route(front: &mut Front, monitor: &Monitor, own: (&str, &Handle, &Ask)) {
+    let own = Arc::new((own.0.to_owned(), own.1.clone(), own.2.clone()));
     let shown = monitor.clone();
     front.show(move |page| shown.show(page));
     for path in Monitor::PATHS {
-        let monitor = monitor.clone();
+        let (monitor, own) = (monitor.clone(), own.clone());
         front.route(path, needs, move |request: Request, _: Caller| {
-            let monitor = monitor.clone();
+            let (monitor, own) = (monitor.clone(), own.clone());
             async move {
                 let (head, body) = request.into_parts();
                 match whole(body, REQUEST_BYTES_MAX).await {
+                    Ok(body) if alerts::are_asked_for(&head.uri) => {
+                        let (name, handle, ask) = &*own;
+                        let answer = monitor.answer(http::Request::from_parts(head, body)).await;
+                        alerts::of_all((name, answer), peers(handle), ask).await.map(Body::from)
+                    }
                     Ok(body) => {
                         monitor.answer(http::Request::from_parts(head, body)).await.map(Body::from)
                     }

@@ -1,16 +1,18 @@
 //! One node: its member, its doors, and how it ends.
 
+use crate::actions::Actions;
 use crate::guard::guard;
 use crate::job_load::{self, JobLoad};
 use crate::settings::{ServerArgs, Settings, urls};
 use crate::{
-    Outcome, addresses, cells, jobs, monitor, notify, objects, secure, variables, zookeeper,
+    Outcome, addresses, cells, changes, jobs, monitor, notify, objects, secure, variables,
+    zookeeper,
 };
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use synod_console::{Own, Recording};
+use synod_console::{Own, Recording, Rooted};
 use synod_coord::Need;
 use synod_door_etcd::{AskRooms, Etcd};
 use synod_door_prom::Monitor;
@@ -231,8 +233,9 @@ async fn open(
     ));
     let guard = guard(&door, settings.open_metrics);
     let mut front = Front::new(guard, urls(&settings.cors), door.connections().clone());
+    let ask = monitor::asker(settings)?;
     if let Some(monitor) = monitor {
-        monitor::route(&mut front, monitor);
+        monitor::route(&mut front, monitor, (&settings.name, handle, &ask));
     }
     objects.route(&mut front);
     if settings.jobs {
@@ -245,12 +248,14 @@ async fn open(
     let load = JobLoad::watch(handle.clone());
     job_load::route(&mut front, handle.clone());
     crate::job_logs::route(&mut front, handle.clone(), settings);
-    let ask = monitor::asker(settings)?;
+    let actions = Actions::route(&mut front, handle, settings);
     let own = Own {
         record_bytes: settings.recorder_bytes,
         heal: settings.heal,
         election_ms: settings.election_ms,
         quota_bytes: settings.quota_bytes,
+        settings: changes::settings(settings),
+        things: changes::things,
         clients: door.connections().clone(),
         jobs: {
             let load = load.clone();
@@ -278,7 +283,7 @@ async fn open(
     if let Some(zookeeper) = zookeeper {
         front.show(move |page| zookeeper.show(page));
     }
-    front.route("/", needs_elsewhere, synod_door_etcd::api(door.clone(), front.sources()));
+    front.route("/", needs_elsewhere, Rooted(synod_door_etcd::api(door.clone(), front.sources())));
     let connections = match settings.max_connections {
         0 => reserve_descriptors(raise_descriptors()),
         most => most,
@@ -293,6 +298,7 @@ async fn open(
     let own = (handle.clone(), door.clone(), listening.to_vec());
     tokio::spawn(cells::listen(own.0, own.1, own.2, of_pages, limits));
     let serving = front.serve(listening, limits).await.map_err(|e| e.to_string())?;
+    actions.open(serving.inside());
     addresses::tell(settings, &everywhere, handle.published().users().enabled);
     Ok((serving, recording, door))
 }
@@ -300,6 +306,7 @@ async fn open(
 /// What etcd's paths need, and those of a monitor that this node does not have.
 fn needs_elsewhere(request: &Request) -> Need {
     match synod_door_etcd::needs(request) {
+        _ if synod_console::is_root(request) => Need::Nothing,
         Need::Root => monitor::needs(request),
         need => need,
     }

@@ -64,7 +64,7 @@ fn ago(time: &str) -> String {
 
 impl AlertsArgs {
     pub(crate) async fn run(self) -> Outcome {
-        let data = ask(&self.connect, "/api/v1/alerts", &[]).await?;
+        let data = ask(&self.connect, "/api/v1/alerts", &[("nodes", "all".into())]).await?;
         if self.connect.json() {
             println!("{data}");
             return Ok(());

@@ -55,6 +55,15 @@ const SAFE: [&str; 30] = [
     "silence_ms",
     "election_ms",
 ];
+/// Causes whose place is a service, a client or a key.
+const OF_USERS: [&str; 6] = [
+    "service down",
+    "bad version",
+    "check flaps",
+    "leases renewed late",
+    "writes collide",
+    "zookeeper sessions lost",
+];
 /// Labels of metrics whose values Synod has chosen.
 const SAFE_LABELS: [&str; 12] = [
     "le",
@@ -152,8 +161,8 @@ pub(super) async fn write(connect: &Connect, file: &Path) -> Outcome {
 fn causes(found: &Value) -> Value {
     let all = found["incidents"].as_array().into_iter().flatten();
     let one = |incident: &Value| {
-        let node =
-            if incident["cause"] == "service down" { &Value::Null } else { &incident["node"] };
+        let is_of_users = OF_USERS.iter().any(|cause| incident["cause"] == *cause);
+        let node = if is_of_users { &Value::Null } else { &incident["node"] };
         json!({"cause": incident["cause"], "node": node, "certainty": incident["certainty"]})
     };
     all.map(one).collect()

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_agent::printable;
 use synod_diagnose::{Record, judge};
+use synod_server::kept_timeline;
 use tokio::task::JoinSet;
 
 /// Decisions that are shown of the time before.
@@ -26,11 +27,14 @@ const RIGHT: &str = "synod/api/metrics";
 pub struct ExplainArgs {
     /// One thing instead of the cluster: `job NAME`, `object BUCKET/KEY`, `request ID` (as the header
     /// X-Request-Id of a load balancer's answer has it) or `txn ID`
-    #[arg(num_args = 2, value_names = ["KIND", "NAME"], conflicts_with_all = ["at", "data_dir"])]
+    #[arg(num_args = 2, value_names = ["KIND", "NAME"], conflicts_with_all = ["at", "data_dir", "changes"])]
     about: Vec<String>,
     /// How it was then: a time such as 2026-01-31T14:00:00Z, or how long ago, such as 10m
     #[arg(long, value_name = "TIME", value_parser = moment)]
     at: Option<u64>,
+    /// List what was changed instead: members, settings, restarts, deployments, certificates and more
+    #[arg(long, conflicts_with = "at")]
+    changes: bool,
     /// Read the record in the data directory of a node, which need not run
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -150,12 +154,17 @@ impl ExplainArgs {
             };
         }
         let found = match (&self.data_dir, self.at) {
+            (Some(dir), _) if self.changes => {
+                serde_json::json!(kept_timeline(&record_in(dir)?).all())
+            }
+            (None, _) if self.changes => ask(&self.connect, "/synod/changes").await?,
             (Some(dir), at) => recorded(dir, at.unwrap_or(u64::MAX))?,
             (None, Some(at)) => ask(&self.connect, &format!("/synod/diagnosis?at={at}")).await?,
             (None, None) => ask(&self.connect, "/synod/diagnosis").await?,
         };
         match self.connect.output {
             Format::Json => println!("{found}"),
+            Format::Text if self.changes => print!("{}", changes(&found)),
             Format::Text => print!("{}", words(&found)),
         }
         Ok(())
@@ -187,12 +196,23 @@ impl DoctorArgs {
     }
 }
 
+/// The folder with the record in a node's data directory.
+fn record_in(dir: &Path) -> Outcome<PathBuf> {
+    let folder = dir.join("recorder");
+    match folder.metadata() {
+        Ok(_) => Ok(folder),
+        Err(e) => Err(format!(
+            "{}: {e}; is {} the data directory of a node?",
+            folder.display(),
+            dir.display()
+        )),
+    }
+}
+
 /// What a node noted until then, judged; with why it ended, if that is the last it noted.
 fn recorded(dir: &Path, until_ms: u64) -> Outcome<Value> {
-    let folder = dir.join("recorder");
-    let all = synod_recorder::read(&folder).map_err(|e| {
-        format!("{}: {e}; is {} the data directory of a node?", folder.display(), dir.display())
-    })?;
+    let folder = record_in(dir)?;
+    let all = synod_recorder::read(&folder).map_err(|e| format!("{}: {e}", folder.display()))?;
     let until = all.iter().take_while(|record| record.at_ms <= until_ms);
     let read = |bytes: &[u8]| serde_json::from_slice::<Record>(bytes).map_err(|e| e.to_string());
     let records = until.map(|record| read(&record.bytes)).collect::<Outcome<Vec<_>>>()?;
@@ -214,7 +234,9 @@ fn recorded(dir: &Path, until_ms: u64) -> Outcome<Value> {
     events.dedup_by(|before, event| before.1 == event.1);
     events.truncate(EVENTS_SHOWN);
     events.reverse();
-    let mut found = serde_json::json!(judge(nodes, &services));
+    let mut found = judge(nodes, &services);
+    kept_timeline(&folder).blame(&mut found, last.at_ms);
+    let mut found = serde_json::json!(found);
     found["by"] = last.by.clone().into();
     found["at_ms"] = last.at_ms.into();
     found["events"] = serde_json::json!(events);
@@ -225,6 +247,18 @@ fn recorded(dir: &Path, until_ms: u64) -> Outcome<Value> {
         };
     }
     Ok(found)
+}
+
+/// A change in a line.
+fn change(one: &Value) -> Option<String> {
+    Some(format!("{} UTC  {}", date(one["at_ms"].as_u64()?), printable(one["what"].as_str()?)))
+}
+
+/// The timeline for people: the newest last, where a terminal shows it.
+fn changes(all: &Value) -> String {
+    let lines = all.as_array().into_iter().flatten().rev().filter_map(change);
+    let lines: String = lines.map(|line| line + "\n").collect();
+    if lines.is_empty() { "no change was seen\n".into() } else { lines }
 }
 
 /// The diagnosis for people. Names and reasons may hold anything: they are printed escaped.
@@ -257,6 +291,9 @@ fn words(found: &Value) -> String {
         out += &format!("  harm  {}\n", text(&incident["harm"]));
         for (i, why) in incident["evidence"].as_array().into_iter().flatten().enumerate() {
             out += &format!("  {:4}  {}\n", if i == 0 { "why" } else { "" }, text(why));
+        }
+        if let Some(change) = change(&incident["change"]) {
+            out += &format!("  after {change}\n");
         }
         out += &format!("  do    {}\n", text(&incident["remedy"]));
     }

@@ -370,6 +370,10 @@ impl Mounted {
         self.mount(&format!("remount,size={size}"));
     }
 
+    pub fn inodes(&self, count: u32) {
+        self.mount(&format!("remount,nr_inodes={count}"));
+    }
+
     fn mount(&self, options: &str) {
         let mut mount = Command::new("mount");
         let done = mount.args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(&self.0).status();

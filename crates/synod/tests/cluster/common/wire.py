@@ -2,8 +2,8 @@
 
 wire.py N SPACE...: the first namespace gets the address 198.18.N.1, the next one .2, and so on; this machine
 gets 198.18.N.254. Each line on the standard input is a rule for what one address sends to another, by their
-last numbers: `FROM TO LOSS DELAY_MS`, with the loss as a part of 1. `heal` ends all of them. It ends with its
-input, and the devices with it.
+last numbers: `FROM TO LOSS DELAY_MS`, with the loss as a part of 1. `narrow A B BYTES` swallows longer packets
+between the two. `heal` ends all rules. It ends with its input, and the devices with it.
 """
 
 import fcntl
@@ -49,6 +49,7 @@ class Wire:
         self.devices = {i: device(net, i, space) for i, space in enumerate(spaces, 1)}
         self.devices[HERE] = device(net, HERE, None)
         self.rules: dict[tuple[int, int], tuple[float, float]] = {}
+        self.narrow: dict[tuple[int, int], int] = {}
         self.late: list[tuple[float, int, int, bytes]] = []
         self.sent = 0
 
@@ -57,6 +58,9 @@ class Wire:
         match line.split():
             case ["heal"]:
                 self.rules.clear()
+                self.narrow.clear()
+            case ["narrow", a, b, most]:
+                self.narrow[int(a), int(b)] = self.narrow[int(b), int(a)] = int(most)
             case [source, to, loss, delay]:
                 self.rules[int(source), int(to)] = (float(loss), float(delay) / 1_000)
             case _:
@@ -70,6 +74,8 @@ class Wire:
             except BlockingIOError:
                 return
             if packet[0] >> 4 != 4:
+                continue
+            if len(packet) > self.narrow.get((packet[15], packet[19]), PACKET_MAX):
                 continue
             loss, delay = self.rules.get((packet[15], packet[19]), (0.0, 0.0))
             if loss and random.random() < loss:  # noqa: S311

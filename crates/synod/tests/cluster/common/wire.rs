@@ -64,6 +64,11 @@ impl Wire {
         self.rule(b, a, loss, delay_ms);
     }
 
+    /// Packets of more bytes than this vanish between the two, and nobody is told.
+    pub fn narrow(&self, a: usize, b: usize, bytes: usize) {
+        self.tell(&format!("narrow {} {} {bytes}", a + 1, b + 1));
+    }
+
     pub fn heal(&self) {
         self.tell("heal");
     }

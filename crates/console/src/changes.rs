@@ -1,0 +1,138 @@
+//! What the timeline of changes is told of this node's copy of the cluster, and the files beside the record.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::path::Path;
+use synod_diagnose::{Kind, Node, Service, Timeline};
+use synod_host::Handle;
+
+/// All things of each kind: their names, and their states in words.
+pub type Things = Vec<(Kind, Vec<(String, String)>)>;
+
+const TIMELINE: &str = "changes.json";
+const INCIDENTS: &str = "incidents.json";
+const SETTINGS: &str = "settings.json";
+/// What a setting's value begins with if it is only a checksum of the value.
+const HIDDEN: char = '#';
+
+/// A file that is missing or damaged costs only history.
+fn load<T: DeserializeOwned>(file: &Path) -> Option<T> {
+    serde_json::from_slice(&std::fs::read(file).ok()?).ok()
+}
+
+fn store(file: &Path, value: &impl Serialize) -> std::io::Result<()> {
+    let new = file.with_extension("new");
+    std::fs::write(&new, serde_json::to_vec(value)?)?;
+    std::fs::rename(new, file)
+}
+
+/// The timeline that is kept in the folder of a node's record.
+pub fn kept_timeline(dir: &Path) -> Timeline {
+    load(&dir.join(TIMELINE)).unwrap_or_default()
+}
+
+pub(crate) fn keep_timeline(dir: &Path, timeline: &Timeline) -> std::io::Result<()> {
+    store(&dir.join(TIMELINE), timeline)
+}
+
+/// The incidents of the node's earlier processes, as they were told.
+pub(crate) fn kept_incidents(dir: &Path) -> Vec<Value> {
+    load(&dir.join(INCIDENTS)).unwrap_or_default()
+}
+
+/// Those that go on count as over now: the next process finds them anew if they are not.
+pub(crate) fn keep_incidents(dir: &Path, mut all: Vec<Value>, now_ms: u64) -> std::io::Result<()> {
+    for past in all.iter_mut().filter(|past| past.is_object() && past["until_ms"].is_null()) {
+        past["until_ms"] = now_ms.into();
+    }
+    store(&dir.join(INCIDENTS), &all)
+}
+
+/// A setting's value as it is kept. Texts may hold passwords: of these it is only known that they differ.
+pub fn setting(value: &Value) -> String {
+    match value.as_str() {
+        Some(text) => format!("{HIDDEN}{:x}", synod_base::crc32c_append(&[text.as_bytes()])),
+        None => value.to_string(),
+    }
+}
+
+/// The settings that differ from those of the last start, in words. These are kept for the next one.
+pub(crate) fn new_settings(dir: &Path, now: &BTreeMap<String, String>) -> Vec<String> {
+    let file = dir.join(SETTINGS);
+    let was: BTreeMap<String, String> = load(&file).unwrap_or_default();
+    // Without the file, the next start has nothing to compare with.
+    let _ = store(&file, now);
+    let words = |(name, value): (&String, &String)| {
+        let before = was.get(name).filter(|before| *before != value)?;
+        Some(match value.starts_with(HIDDEN) {
+            true => format!("another {name}"),
+            false => format!("{name} {value} (before: {before})"),
+        })
+    };
+    now.iter().filter_map(words).collect()
+}
+
+/// Whether this node knows what the others knew a round ago: one that catches up would take old changes for
+/// new ones. `most` is what they had applied then, and becomes what they have now.
+pub(crate) fn is_current(handle: &Handle, nodes: &[Node], most: &mut Option<u64>) -> bool {
+    let told = nodes.iter().filter_map(|node| node.signals.as_ref());
+    let before = std::mem::replace(most, told.map(|signals| signals.applied).max());
+    handle.leader().is_some() && before.is_some_and(|most| handle.published().applied() >= most)
+}
+
+/// Members, cells, users, and the releases of these services.
+pub(crate) fn things(handle: &Handle, services: &[Service]) -> Things {
+    let (published, status) = (handle.published(), handle.status());
+    let members = published.members().values().filter(|member| !member.name.is_empty());
+    let members = members.map(|member| {
+        let votes = status.consensus.membership.voters.contains(&member.id);
+        let role = if votes { "voter" } else { "learner" };
+        (member.name.clone(), format!("{role} at {}", member.peer_urls.join(", ")))
+    });
+    let cells = published.cells().iter().map(|cell| match cell.quota_bytes {
+        0 => (cell.name.clone(), "no quota".to_owned()),
+        bytes => (cell.name.clone(), format!("a quota of {bytes} bytes")),
+    });
+    let users = published.users();
+    let on = if users.enabled { "on" } else { "off" };
+    let users = vec![(String::new(), format!("{on}, with rights of revision {}", users.revision))];
+    let releases = services.iter().map(|service| {
+        let mut all: Vec<&str> = service.releases.iter().map(|one| &*one.version).collect();
+        all.sort_unstable();
+        let all =
+            if all.is_empty() { String::new() } else { format!("release {}", all.join(" and ")) };
+        (service.name.clone(), all)
+    });
+    vec![
+        (Kind::Member, members.collect()),
+        (Kind::Cell, cells.collect()),
+        (Kind::Users, users),
+        (Kind::Service, releases.collect()),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn settings_are_compared_with_the_last_start_and_texts_stay_secret() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let start = |ms: u64, hook: &str| {
+            let all = [("election-ms", json!(ms)), ("monitor-webhooks", json!(hook))];
+            new_settings(
+                dir.path(),
+                &all.map(|(name, value)| (name.into(), setting(&value))).into(),
+            )
+        };
+        assert_eq!(start(1_000, "http://a:secret@b"), [""; 0]);
+        assert_eq!(start(1_000, "http://a:secret@b"), [""; 0]);
+        let told = start(100, "http://a:secret2@b");
+        assert_eq!(told, ["election-ms 100 (before: 1000)", "another monitor-webhooks"]);
+        let kept = std::fs::read_to_string(dir.path().join(SETTINGS)).expect("a file");
+        assert!(!kept.contains("secret"), "{kept}");
+    }
+}

@@ -1,0 +1,74 @@
+//! The files that a browser gets, and the way to them from `/`.
+
+use crate::{page, refuse};
+use bytes::Bytes;
+use http::{HeaderValue, Response, StatusCode, header};
+use synod_http::{Answer, Api, Body, Caller, Refusal, Request, only_reads};
+
+pub(crate) const CONSOLE: &str = "/console";
+
+macro_rules! files {
+    ($($name:literal)*) => { &[$(($name, include_bytes!(concat!("../pages/", $name)))),*] };
+}
+
+const FILES: &[(&str, &[u8])] = files! {
+    "actions.js" "alerts.js" "ask.js" "base.js" "cells.js" "console.css" "console.js"
+    "diagnosis.js" "graph.js" "incidents.js" "index.html" "job.js" "jobs.js" "keys.js" "nodes.js"
+    "now.js" "objects.js" "patch.js" "query.js" "services.js" "sessions.js" "zookeeper.js"
+};
+
+/// What is asked for below [`CONSOLE`].
+pub(crate) async fn file(request: Request, _: Caller) -> Response<Body> {
+    let name = request.uri().path().trim_start_matches(CONSOLE).trim_matches('/');
+    let name = if name.is_empty() { "index.html" } else { name };
+    let kind = match name.rsplit('.').next() {
+        Some("html") => "text/html; charset=utf-8",
+        Some("css") => "text/css; charset=utf-8",
+        _ => "text/javascript; charset=utf-8",
+    };
+    match FILES.iter().find(|(known, _)| *known == name) {
+        Some((_, text)) => page(kind, Bytes::from_static(text)),
+        None => refuse(StatusCode::NOT_FOUND, "404 page not found"),
+    }
+}
+
+/// Whether somebody has typed the node's address, and nothing else.
+pub fn is_root(request: &Request) -> bool {
+    request.uri().path() == "/" && only_reads(request.method())
+}
+
+/// The API that has all other paths, with a way from `/` to the console.
+pub struct Rooted<A>(pub A);
+
+impl<A: Api> Api for Rooted<A> {
+    fn answer(&self, request: Request, caller: Caller) -> Answer {
+        if !is_root(&request) {
+            return self.0.answer(request, caller);
+        }
+        // Programs get what etcd gives them.
+        let mut response =
+            refuse(StatusCode::NOT_FOUND, "404 page not found; the console is at /console");
+        let accepts = request.headers().get(header::ACCEPT).and_then(|all| all.to_str().ok());
+        if accepts.is_some_and(|all| all.contains("text/html")) {
+            response = refuse(StatusCode::FOUND, "the console is at /console");
+            response.headers_mut().insert(header::LOCATION, HeaderValue::from_static(CONSOLE));
+        }
+        Box::pin(std::future::ready(response))
+    }
+
+    fn refuse(&self, request: &Request, why: &Refusal) -> Response<Body> {
+        self.0.refuse(request, why)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn every_file_is_served() {
+        let folder = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/pages"));
+        for file in folder.expect("the folder").flatten() {
+            let is_it = |(name, _): &(&str, _)| file.file_name() == **name;
+            assert!(super::FILES.iter().any(is_it), "{}", file.path().display());
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Members at whose addresses another one answers.
+
+use crate::judge::{Certainty, Incident, told};
+use crate::links::{heard, returns};
+use crate::signals::Node;
+
+/// What speaks for it, of one member.
+fn evidence(node: &Node, nodes: &[Node]) -> Vec<String> {
+    // Who lost its data comes back as a new member at the old address.
+    if returns(node, nodes) {
+        return Vec::new();
+    }
+    let name = &node.name;
+    let other = nodes.iter().find(|other| other.id == node.instead && other.name != *name);
+    let asked =
+        other.map(|other| format!("{} answers at {}, where {name} should", other.name, node.url));
+    let dialled = told(nodes)
+        .filter(|(_, signals)| heard(signals, node).is_some_and(|peer| peer.another))
+        .map(|(by, _)| format!("{} finds another member at {name}'s address for peers", by.name));
+    asked.into_iter().chain(dialled).collect()
+}
+
+/// Whether another member answers at an address of this one.
+pub(crate) fn is_misplaced(node: &Node, nodes: &[Node]) -> bool {
+    !evidence(node, nodes).is_empty()
+}
+
+/// All of them are one incident: most often two have each other's.
+pub(crate) fn incident(nodes: &[Node]) -> Option<Incident> {
+    let wrong: Vec<&Node> = nodes.iter().filter(|node| is_misplaced(node, nodes)).collect();
+    let names: Vec<&str> = wrong.iter().map(|node| &*node.name).collect();
+    let what = match names[..] {
+        [] => return None,
+        [one] => format!("Another member answers at {one}'s address"),
+        _ => format!("Other members answer at the addresses of {}", names.join(" and ")),
+    };
+    Some(Incident {
+        cause: "wrong address",
+        node: names.join("-"),
+        what,
+        certainty: Certainty::Certain,
+        harm: "the others cannot send to a member there, so its vote is missing".into(),
+        evidence: wrong.iter().flat_map(|node| evidence(node, nodes)).collect(),
+        remedy: "start each data directory at the address that `synod member list` has for it, and delete \
+                 none; with a quorum, `synod member update` changes the address instead"
+            .into(),
+        since_ms: None,
+        change: None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::Certainty;
+    use crate::judge::tests::{causes, without_n2};
+    use crate::signals::Peer;
+
+    #[test]
+    fn who_answers_in_the_place_of_another_is_not_taken_for_its_end() {
+        let wrong = [("wrong address", "n2".to_owned(), Certainty::Certain)];
+        let silent = Peer { suspected: true, ..Peer::default() };
+        assert_eq!(causes(without_n2(Peer { another: true, ..silent.clone() })), wrong);
+        let with = |instead: &str| {
+            let mut nodes = without_n2(silent.clone());
+            nodes[1].instead = instead.into();
+            causes(nodes)
+        };
+        assert_eq!(with("n3"), wrong);
+        assert_eq!(with("its successor")[0].0, "node down");
+    }
+}

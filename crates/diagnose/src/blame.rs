@@ -1,0 +1,133 @@
+//! Which change fits an incident. It is a suspect and no proof: it came shortly before, and is of a kind
+//! that can have this effect in this place.
+
+use crate::changes::{Changed, Kind, Timeline};
+use crate::judge::{Diagnosis, Incident};
+
+/// A change is a suspect for so long, ms.
+const SUSPECT_MS: u64 = 15 * 60_000;
+/// What is looked at only now and then may be seen so much later than its effect, ms.
+const SEEN_LATE_MS: u64 = 6_000;
+/// A load that ended so long before an incident did not cause it, ms.
+const LOAD_LINGERS_MS: u64 = 30_000;
+
+/// Kinds of changes that can have a cause: those in its place, and those anywhere.
+fn suspects(cause: &str) -> (&'static [Kind], &'static [Kind]) {
+    use Kind::*;
+    match cause {
+        "service down" | "bad version" | "check flaps" => (&[Service, Deployment], &[]),
+        "no quorum" | "no leader" => (&[], &[Stop, Member, Setting, Version, Certificate]),
+        "node down" | "leader down" => (&[Stop, Member], &[]),
+        "node ended" | "node starts slowly" | "node stands still" => (&[Setting, Version], &[]),
+        "link cut" | "node cut off" => (&[Setting, Version, Certificate, Member], &[]),
+        "wrong address" => (&[Start, Setting, Member], &[]),
+        "member returns" | "promises forgotten" => (&[Start], &[]),
+        "data differ" => (&[], &[Version, Start]),
+        "certificate ended" => (&[Certificate, Clock], &[]),
+        "clock differs" | "clocks went back" => (&[Clock], &[]),
+        "short of CPU" | "short of memory" | "open files" | "overload" | "disk nearly full" => {
+            (&[Setting, Version], &[Load, Deployment])
+        }
+        "slow disk" => (&[Setting, Version], &[]),
+        "quota used up" => (&[], &[Setting, Cell, Load]),
+        "leases renewed late" => (&[Load], &[Deployment]),
+        "writes collide" => (&[], &[Load, Deployment]),
+        "leases ended" | "deadlock" => (&[], &[Deployment]),
+        "objects lost" => (&[], &[Member]),
+        "zookeeper refuses" | "zookeeper sessions lost" => (&[], &[Users, Certificate, Setting]),
+        "no workers" | "no scheduler" => (&[], &[Drain, Stop, Setting]),
+        _ => (&[], &[]),
+    }
+}
+
+/// Whether a place is this thing, or a link of it. No place is the whole cluster.
+fn is_at(place: &str, change: &Changed) -> bool {
+    let thing = &change.thing;
+    let is_of_node = !matches!(change.kind, Kind::Service | Kind::Deployment | Kind::Load);
+    let is_end = place.starts_with(&format!("{thing}-")) || place.ends_with(&format!("-{thing}"));
+    place.is_empty() || place == thing || is_of_node && is_end
+}
+
+impl Timeline {
+    /// Gives each incident of a moment its change.
+    pub fn blame(&self, found: &mut Diagnosis, at_ms: u64) {
+        for incident in &mut found.incidents {
+            incident.change = self.fitting(incident, incident.since_ms.unwrap_or(at_ms));
+        }
+    }
+
+    /// The last change that fits an incident which began then.
+    pub fn fitting(&self, incident: &Incident, began_ms: u64) -> Option<Changed> {
+        let (here, anywhere) = suspects(incident.cause);
+        let fits = |change: &&Changed| {
+            // A node says when it started: a restart against the incident did not cause it.
+            let is_exact =
+                matches!(change.kind, Kind::Start | Kind::Stop | Kind::Setting | Kind::Version);
+            let until_ms = began_ms + if is_exact { 0 } else { SEEN_LATE_MS };
+            (began_ms.saturating_sub(SUSPECT_MS)..=until_ms).contains(&change.at_ms)
+                && (anywhere.contains(&change.kind)
+                    || here.contains(&change.kind) && is_at(&incident.node, change))
+        };
+        // A stop is undone by the next start, and a load by its end.
+        let holds = |change: &&Changed| {
+            let undoes = |later: &Changed| {
+                (later.kind, &later.thing) == (Kind::Start, &change.thing)
+                    && (change.at_ms..=began_ms).contains(&later.at_ms)
+            };
+            match change.kind {
+                Kind::Stop => !self.changes().iter().any(undoes),
+                Kind::Load => self.load_seen_ms(change) + LOAD_LINGERS_MS >= began_ms,
+                _ => true,
+            }
+        };
+        self.changes().iter().filter(fits).filter(holds).max_by_key(|change| change.at_ms).cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::judge::tests::cluster;
+    use crate::runs_out::of_inodes;
+    use crate::signals::Asks;
+
+    #[test]
+    fn the_last_change_of_the_right_kind_and_place_is_named() {
+        let mut timeline = Timeline::default();
+        for (minute, kind, thing) in [
+            (1, Kind::Deployment, "web"),
+            (2, Kind::Setting, "n2"),
+            (3, Kind::Deployment, "web"),
+            (4, Kind::Deployment, "web-2"),
+            (5, Kind::Stop, "n3"),
+            (7, Kind::Start, "n3"),
+            (12, Kind::Deployment, "web"),
+        ] {
+            timeline.note(minute * 60_000, kind, thing, String::new());
+        }
+        let minute = |cause, node: &str, began: u64| {
+            let incident = Incident { cause, ..of_inodes(node, String::new(), String::new()) };
+            timeline.fitting(&incident, began * 60_000).map(|change| change.at_ms / 60_000)
+        };
+        assert_eq!(minute("service down", "web", 10), Some(3));
+        assert_eq!(minute("service down", "web-3", 10), None);
+        assert_eq!(minute("service down", "web", 30), None, "it is too long ago");
+        assert_eq!(minute("link cut", "n1-n2", 10), Some(2));
+        assert_eq!(minute("link cut", "n1-n3", 10), None);
+        assert_eq!(minute("node down", "n3", 6), Some(5));
+        assert_eq!(minute("node down", "n3", 10), None, "it has run since");
+        assert_eq!(minute("packets lost", "n2", 10), None);
+    }
+
+    #[test]
+    fn a_load_that_is_over_is_no_suspect() {
+        let (mut timeline, mut nodes) = (Timeline::default(), cluster());
+        let asks = Asks { client: "a".into(), rate: 500.0, ..Asks::default() };
+        nodes[0].signals.as_mut().expect("it answers").asks = vec![asks];
+        [1_000, 100_000].into_iter().for_each(|at_ms| timeline.hear(at_ms, &nodes));
+        let overload =
+            Incident { cause: "overload", ..of_inodes("", String::new(), String::new()) };
+        let named = |began_ms| timeline.fitting(&overload, began_ms).map(|change| change.at_ms);
+        assert_eq!([named(99_000), named(200_000)], [Some(1_000), None]);
+    }
+}

@@ -1,0 +1,142 @@
+//! What people can have done from the console: `POST /synod/action/WHAT?name=NAME`.
+//!
+//! **Invariants**
+//! - An action needs the right that its command needs. Jobs are written in the name of who asks.
+//! - No page of another origin can ask for one, whatever `cors` says: it has to carry [`MARK`], and a
+//!   browser sends that header to another origin only if the server allows it, which none does.
+
+use crate::Outcome;
+use crate::monitor::members_job;
+use crate::settings::Settings;
+use http::{Method, StatusCode};
+use serde_json::json;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use synod_client::{Access, Client};
+use synod_coord::{JOBS, Need};
+use synod_host::Handle;
+use synod_http::{Caller, Front, Inside, Request, respond};
+use synod_jobs::{Drain, Job, Jobs};
+use synod_mvcc::Right;
+
+const PAGE: &str = "/synod/action/";
+const MARK: &str = "synod-action";
+/// Those about jobs. The only other one is `lead`.
+const OF_JOBS: [&str; 4] = ["stop", "restart", "drain", "undrain"];
+const DONE_WITHIN: Duration = Duration::from_secs(8);
+const ANSWER_BYTES_MAX: usize = 4 << 10;
+
+/// The actions of a node.
+#[derive(Clone)]
+pub(crate) struct Actions {
+    handle: Handle,
+    settings: Arc<Settings>,
+    /// There once the front is open.
+    inside: Arc<OnceLock<Inside>>,
+}
+
+fn what(request: &Request) -> &str {
+    request.uri().path().strip_prefix(PAGE).unwrap_or_default()
+}
+
+fn needs(request: &Request) -> Need {
+    if OF_JOBS.contains(&what(request)) { Need::Api(JOBS, Right::Write) } else { Need::Root }
+}
+
+impl Actions {
+    /// Adds them.
+    pub fn route(front: &mut Front, handle: &Handle, settings: &Settings) -> Actions {
+        let (handle, settings) = (handle.clone(), Arc::new(settings.clone()));
+        let actions = Actions { handle, settings, inside: Arc::default() };
+        let shared = actions.clone();
+        front.route(PAGE, needs, move |request: Request, caller: Caller| {
+            let actions = shared.clone();
+            async move {
+                let (status, told) = match actions.answer(request, caller).await {
+                    Ok(()) => (StatusCode::OK, json!({})),
+                    Err((status, why)) => (status, json!({ "error": why })),
+                };
+                respond(status, "application/json", format!("{told}\n"))
+            }
+        });
+        actions
+    }
+
+    /// From now on they reach the node's APIs.
+    pub fn open(&self, inside: Inside) {
+        let _ = self.inside.set(inside);
+    }
+
+    async fn answer(&self, request: Request, caller: Caller) -> Result<(), (StatusCode, String)> {
+        let what = what(&request).to_owned();
+        if what != "lead" && !OF_JOBS.contains(&&*what) {
+            let why = format!("{what:?} is no action: say lead, {}", OF_JOBS.join(", "));
+            return Err((StatusCode::NOT_FOUND, why));
+        }
+        if request.method() != Method::POST || !request.headers().contains_key(MARK) {
+            return Err((StatusCode::BAD_REQUEST, format!("send a POST with the header {MARK}")));
+        }
+        let name = synod_console::asked_for(&request, "name");
+        let name = name.ok_or((StatusCode::BAD_REQUEST, "say ?name= of the job or node".into()))?;
+        let done = async {
+            match &*what {
+                "lead" => self.lead(&name).await,
+                _ => self.of_jobs(&what, &name, caller.clone()).await,
+            }
+        };
+        let late = |_| "the cluster has not answered in time: it may or may not be done".to_owned();
+        let done = tokio::time::timeout(DONE_WITHIN, done).await;
+        let done = done.map_err(|e| (StatusCode::SERVICE_UNAVAILABLE, late(e)))?;
+        done.map_err(|why| (StatusCode::CONFLICT, why))?;
+        tracing::info!(
+            target: "synod::audit",
+            event = "action",
+            user = caller.who.user().map(|user| &**user),
+            address = %caller.address.ip(),
+            method = what,
+            key = name,
+            "somebody acted from the console"
+        );
+        Ok(())
+    }
+
+    async fn of_jobs(&self, what: &str, name: &str, caller: Caller) -> Outcome {
+        let inside = self.inside.get().ok_or("this node is still starting")?.clone();
+        let access = Access::default().with_inside(move || inside.connect_for(&caller));
+        // The address is not dialled.
+        let client = Client::connect_as(["localhost:1"], &access).await;
+        let jobs = Jobs::new(client.map_err(|e| e.to_string())?);
+        let same = |was: Option<&Job>| {
+            was.cloned().ok_or_else(|| format!("there is no service {name:?} to restart"))
+        };
+        let done = match what {
+            "stop" => jobs.stop(name).await,
+            "restart" => jobs.deploy(name, true, same).await.map(drop),
+            _ => jobs.drain(name, (what == "drain").then(Drain::default)).await,
+        };
+        done.map_err(|e| e.to_string())
+    }
+
+    /// Only the leader can hand over, and a browser reaches only this node.
+    async fn lead(&self, name: &str) -> Outcome {
+        let members = self.handle.published().members().clone();
+        let to = members.values().find(|member| member.name == name);
+        let to = to.ok_or_else(|| format!("no member is called {name:?}"))?;
+        let leader = self.handle.leader().and_then(|id| members.get(&id));
+        let url = leader.and_then(|leader| leader.client_urls.first()).ok_or("no member leads")?;
+        let url = format!("{}/v3/maintenance/transfer-leadership", url.trim_end_matches('/'));
+        let body = json!({"targetID": to.id.0.to_string()}).to_string();
+        let request = http::Request::post(url).body(body.into()).map_err(|e| e.to_string())?;
+        let client = members_job(&self.settings, DONE_WITHIN).client()?;
+        let answer = client.send(request, ANSWER_BYTES_MAX).await;
+        let answer = answer.map_err(|e| format!("the leader does not answer: {e}"))?;
+        if answer.status().is_success() {
+            return Ok(());
+        }
+        let told: serde_json::Value = serde_json::from_slice(answer.body()).unwrap_or_default();
+        Err(format!(
+            "the leader refuses: {}",
+            told["message"].as_str().unwrap_or("it gives no reason")
+        ))
+    }
+}

@@ -1,0 +1,82 @@
+//! The alerts of all members in one answer: each evaluates rules of its own.
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use http::{Response, header};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use synod_console::Ask;
+use synod_door_prom::Peer;
+
+/// Prometheus's page. With [`ALL`] in its query the other members are asked, too.
+const PAGE: &str = "/api/v1/alerts";
+const ALL: &str = "nodes=all";
+
+pub(crate) fn are_asked_for(uri: &http::Uri) -> bool {
+    uri.path() == PAGE && uri.query().is_some_and(|query| query.split('&').any(|pair| pair == ALL))
+}
+
+/// Adds those of the others to this node's answer.
+pub(crate) async fn of_all(
+    own: (&str, Response<Bytes>),
+    others: Vec<Peer>,
+    ask: &Ask,
+) -> Response<Bytes> {
+    let (name, mut response) = own;
+    if response.status().is_success() {
+        let asked = join_all(others.iter().map(|peer| ask(format!("{}{PAGE}", peer.url)))).await;
+        let theirs = others.iter().map(|peer| &*peer.name).zip(asked);
+        let all = [(name, Some(response.body().clone()))].into_iter().chain(theirs);
+        *response.body_mut() = merged(all).to_string().into();
+        response.headers_mut().remove(header::CONTENT_LENGTH);
+    }
+    response
+}
+
+/// Each alert once, with the `nodes` that have it. It fires if it does so on one of them.
+fn merged<'a>(answers: impl Iterator<Item = (&'a str, Option<Bytes>)>) -> Value {
+    let (mut alerts, mut warnings) = (BTreeMap::<String, (Value, Vec<&str>)>::new(), Vec::new());
+    for (node, answer) in answers {
+        let Some(answer) = answer.and_then(|text| serde_json::from_slice::<Value>(&text).ok())
+        else {
+            warnings.push(format!("{node} does not answer: alerts that only it has are missing"));
+            continue;
+        };
+        for alert in
+            answer["data"]["alerts"].as_array().into_iter().flatten().filter(|a| a.is_object())
+        {
+            let (known, nodes) = alerts
+                .entry(alert["labels"].to_string())
+                .or_insert_with(|| (alert.clone(), Vec::new()));
+            if alert["state"] == "firing" && known["state"] != "firing" {
+                known.clone_from(alert);
+            }
+            nodes.push(node);
+        }
+    }
+    let with_nodes = |(mut alert, nodes): (Value, Vec<&str>)| {
+        alert["nodes"] = nodes.into();
+        alert
+    };
+    let alerts: Vec<Value> = alerts.into_values().map(with_nodes).collect();
+    json!({"status": "success", "data": {"alerts": alerts}, "warnings": warnings})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_alert_is_told_once_with_all_that_have_it() {
+        let alert = |name, state| json!({"labels": {"alertname": name}, "state": state});
+        let answer = |all: &[Value]| Some(json!({"data": {"alerts": all}}).to_string().into());
+        let n1 = answer(&[alert("a", "pending")]);
+        let n2 = answer(&[alert("a", "firing"), alert("b", "pending")]);
+        let all = merged([("n1", n1), ("n2", n2), ("n3", None)].into_iter());
+        let told =
+            |n: usize| ["state", "nodes"].map(|field| all["data"]["alerts"][n][field].clone());
+        assert_eq!(told(0), [json!("firing"), json!(["n1", "n2"])]);
+        assert_eq!(told(1), [json!("pending"), json!(["n2"])]);
+        assert!(all["warnings"][0].as_str().is_some_and(|why| why.starts_with("n3 does not")));
+    }
+}

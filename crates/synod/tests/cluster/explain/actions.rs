@@ -1,0 +1,85 @@
+//! What the console's buttons do, who may have it done, and the way to the console.
+
+use super::told;
+use crate::common::http::{http, http_with};
+use crate::common::shell::{run, text, until};
+use crate::common::{Cluster, etcdctl, output};
+use serde_json::Value;
+
+const MARK: &str = "synod-action: 1\r\n";
+/// `ann:ann`, `bob:bob` and `root:root`.
+const ANN: &str = "Authorization: Basic YW5uOmFubg==\r\n";
+const BOB: &str = "Authorization: Basic Ym9iOmJvYg==\r\n";
+const ROOT: &str = "Authorization: Basic cm9vdDpyb290\r\n";
+
+#[test]
+fn actions_are_done_for_those_who_may() {
+    let cluster = Cluster::with_settings(3, &["--jobs", "--cors", "*", "--bcrypt-cost", "4"]);
+    let (leader, at) = (cluster.leader(), cluster.endpoints());
+    let (asked, next) = (cluster.endpoint((leader + 1) % 3), (leader + 2) % 3);
+    until("nodes for jobs", || {
+        http(&asked, "GET", "/synod/jobs", "").1.matches("\"whole\"").count() == 3
+    });
+    let done =
+        run(&at, &["deploy", "web", "--detach", "--cores", "0.01", "--command", "sleep", "600"]);
+    assert!(done.status.success(), "{}", text(&done.stderr));
+    until("it to run", || http(&asked, "GET", "/synod/jobs", "").1.contains("\"runs\":1"));
+    for words in [
+        "user add root:root",
+        "user add ann:ann",
+        "user add bob:bob",
+        "role add jobs",
+        "role grant-permission jobs readwrite synod/job/ --prefix",
+        "user grant-role ann jobs",
+        // The key that stands for the right, without the keys of the jobs.
+        "role add half",
+        "role grant-permission half readwrite synod/job/",
+        "user grant-role bob half",
+        "auth enable",
+    ] {
+        let words: Vec<&str> = ["--endpoints", &at].into_iter().chain(words.split(' ')).collect();
+        let (ok, out, err) = output(&etcdctl(), &words);
+        assert!(ok, "{words:?}: {out}{err}");
+    }
+    let act = |what: &str, headers: &[&str]| {
+        http_with(&asked, "POST", &format!("/synod/action/{what}"), &headers.concat(), "")
+    };
+    let jobs = |query: &str| {
+        let (_, all) = http_with(&asked, "GET", &format!("/synod/jobs?{query}"), ROOT, "");
+        serde_json::from_str::<Value>(&all).expect(&all)
+    };
+    until("users at all nodes", || act("stop?name=web", &[]).0 == 401);
+    // A page of another origin can send no more than this.
+    assert_eq!(act("stop?name=web", &[ROOT, "Origin: http://other.example\r\n"]).0, 400);
+    let (status, why) = act("stop?name=web", &[BOB, MARK]);
+    assert!(status == 409 && why.contains("permission denied"), "{status} {why}");
+    assert_eq!(act(&format!("lead?name=n{next}"), &[ANN, MARK]).0, 403);
+    assert_eq!(act("stop?name=none", &[ANN, MARK]).0, 409);
+    assert_eq!(act("burn?name=web", &[ROOT, MARK]).0, 404);
+    assert_eq!(jobs("")["states"]["runs"], 1);
+
+    let did = |what: &str| assert_eq!(act(what, &[ANN, MARK]), (200, "{}\n".into()), "{what}");
+    did("restart?name=web");
+    assert_eq!(jobs("job=web")["rollout"]["version"], 2);
+    did("drain?name=n1");
+    assert_eq!(jobs("")["drained"][0], "n1");
+    did("undrain?name=n1");
+    assert!(jobs("")["drained"][0].is_null());
+    did("stop?name=web");
+    until("its end", || jobs("find=we&state=stopped")["jobs"][0]["job"] == "web");
+    assert!(jobs("find=other")["jobs"][0].is_null());
+    until("the member's token", || act(&format!("lead?name=n{next}"), &[ROOT, MARK]).0 == 200);
+    until("the new leader", || {
+        let summary = told(&at, &["explain", "--user", "root:root"])["summary"].to_string();
+        summary.contains(&format!("n{next} leads"))
+    });
+    assert!(
+        cluster
+            .log((leader + 1) % 3)
+            .contains("user=\"ann\" address=127.0.0.1 method=\"stop\" key=\"web\"")
+    );
+
+    assert_eq!(http_with(&asked, "GET", "/", "Accept: text/html\r\n", "").0, 302);
+    let (status, says) = http(&asked, "GET", "/", "");
+    assert!(status == 404 && says.contains("/console"), "{status} {says}");
+}
