@@ -29,6 +29,13 @@ fn is_busy(peer: &Peer) -> bool {
     peer.round_trip_ms >= SLOW_MS && peer.round_trip_ms >= peer.wire_ms * BUSY_TIMES
 }
 
+/// Whether its machine takes what is sent, and its process does not.
+fn stands(peer: &Peer) -> bool {
+    let lossless = peer.sent > 0 && peer.lost == 0.0;
+    let after = if lossless { STANDS_UNLOST_MS } else { STANDS_MS };
+    peer.mute || peer.connected && peer.silence_ms >= after
+}
+
 fn is_silent(peer: &Peer) -> bool {
     peer.suspected || !peer.connected
 }
@@ -117,11 +124,6 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
     }
     evidence.extend(led.clone());
     let all = |is: fn(&Peer) -> bool| !heard.is_empty() && heard.iter().all(|(_, peer)| is(peer));
-    let stands = |peer: &Peer| {
-        let lossless = peer.sent > 0 && peer.lost == 0.0;
-        let after = if lossless { STANDS_UNLOST_MS } else { STANDS_MS };
-        peer.mute || peer.connected && peer.silence_ms >= after
-    };
     let (cause, certainty, what, remedy) = if all(|peer| peer.refused && !peer.connected) {
         evidence.push("its machine answers that nobody listens there".into());
         let remedy = format!(
@@ -345,6 +347,10 @@ fn losses(nodes: &[Node]) -> Vec<(&Node, &Node, f64)> {
     let mut links = Vec::new();
     for (i, (a, a_tells)) in all.iter().enumerate() {
         for (b, b_tells) in &all[i + 1..] {
+            // A kernel also sends again when a process without a processor delays the acknowledgement.
+            if machine::is_late(a_tells) || machine::is_late(b_tells) {
+                continue;
+            }
             // What one sends again, the other did not get, or its answer was lost.
             let part = lost(a_tells, b).max(lost(b_tells, a));
             links.extend((part >= LOST && !is_narrow(nodes, a, b)).then_some((*a, *b, part)));

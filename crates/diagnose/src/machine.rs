@@ -260,6 +260,7 @@ mod tests {
             let mut nodes = cluster();
             for own in nodes.iter_mut().flat_map(|node| &mut node.signals) {
                 (own.late, own.writes, own.cpu_used) = (0.6, writes, Some(cpu_used));
+                own.peers.iter_mut().for_each(|peer| (peer.sent, peer.lost) = (100, 0.05));
             }
             judge(nodes, &[])
         };

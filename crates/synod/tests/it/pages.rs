@@ -36,7 +36,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/synod/signals", "metrics"),
     ("GET", "/synod/changes", "metrics"),
     ("GET", "/synod/checks?service=a", "metrics"),
-    ("GET", "/synod/node/events?name=default", "metrics"),
+    ("GET", "/synod/node/events?name=a", "metrics"),
     ("GET", "/federate?match%5B%5D=up", "series"),
     ("GET", "/graph", "series"),
     ("GET", "/api/v1/query?query=up", "series"),
