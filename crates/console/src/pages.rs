@@ -19,7 +19,11 @@ const FILES: &[(&str, &[u8])] = files! {
 
 /// What is asked for below [`CONSOLE`].
 pub(crate) async fn file(request: Request, _: Caller) -> Response<Body> {
-    let name = request.uri().path().trim_start_matches(CONSOLE).trim_matches('/');
+    at(request.uri().path())
+}
+
+fn at(path: &str) -> Response<Body> {
+    let name = path.strip_prefix(CONSOLE).unwrap_or(path).trim_matches('/');
     let name = if name.is_empty() { "index.html" } else { name };
     let kind = match name.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
@@ -67,8 +71,10 @@ mod tests {
     fn every_file_is_served() {
         let folder = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/pages"));
         for file in folder.expect("the folder").flatten() {
-            let is_it = |(name, _): &(&str, _)| file.file_name() == **name;
-            assert!(super::FILES.iter().any(is_it), "{}", file.path().display());
+            let path = format!("/console/{}", file.file_name().display());
+            assert_eq!(super::at(&path).status(), 200, "{path}");
         }
+        assert_eq!(super::at("/console").status(), 200);
+        assert_eq!(super::at("/console/none.js").status(), 404);
     }
 }
