@@ -111,9 +111,18 @@ impl Five {
         let folders = folders.flatten().filter(|folder| folder.file_name() != "unfinished");
         let files = folders.flat_map(|folder| std::fs::read_dir(folder.path()).expect("a folder"));
         let files: Vec<PathBuf> = files.flatten().map(|file| file.path()).collect();
-        // A write notes what is missing when it ends, and a node counts these notes every two seconds.
+        // A write notes what is missing when it ends.
         std::thread::sleep(Duration::from_secs(6));
-        until("all copies", || self.is_whole());
+        until("all copies of these", || {
+            let notes = ["get", "--prefix", "synod/s3/repair/", "--keys-only"];
+            let notes = run(&self.cluster.endpoints(), &notes);
+            let is_noted = |note: &str| {
+                files
+                    .iter()
+                    .any(|file| note.rsplit('/').next().is_some_and(|blob| file.ends_with(blob)))
+            };
+            notes.status.success() && !text(&notes.stdout).lines().any(is_noted)
+        });
         for file in &files {
             let Ok(mut bytes) = std::fs::read(file) else { continue };
             let at = bytes.len() * 9 / 10;
