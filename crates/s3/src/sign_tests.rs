@@ -111,8 +111,8 @@ fn published_url() {
     assert_eq!(made, url);
     let request = Request::get(url).header(HOST, host).body(()).expect("a request");
     let head = request.into_parts().0;
-    assert_eq!(checked(&head, NOW + 86_400).map(|checked| checked.form), Ok(Form::Plain));
-    assert_eq!(refusal(&head, NOW + 86_401), "AccessDenied");
+    assert_eq!(checked(&head, NOW + 86_399).map(|checked| checked.form), Ok(Form::Plain));
+    assert_eq!(refusal(&head, NOW + 86_400), "AccessDenied");
 }
 
 #[test]

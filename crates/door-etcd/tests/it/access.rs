@@ -61,7 +61,7 @@ fn calls_of_etcd() -> Vec<Call> {
             Read("app"),
             json!({"ID": "LEASE", "keys": true}),
         ),
-        ("etcdserverpb.Lease", "LeaseLeases", User, none()),
+        ("etcdserverpb.Lease", "LeaseLeases", Read("app"), none()),
         ("etcdserverpb.Lease", "LeaseRevoke", Write("app"), json!({"ID": "LEASE"})),
         ("etcdserverpb.KV", "DeleteRange", Write("app"), json!({"key": app})),
         ("etcdserverpb.Cluster", "MemberList", User, none()),
