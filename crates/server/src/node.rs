@@ -299,15 +299,25 @@ async fn open(
     let of_pages = (urls(&settings.cors), settings.open_metrics);
     let own = (handle.clone(), door.clone(), listening.to_vec());
     tokio::spawn(cells::listen(own.0, own.1, own.2, of_pages, limits));
-    let mut serving = front.serve(listening, limits).await.map_err(|e| e.to_string())?;
-    for file in settings.socket_files() {
-        let served = serving.serve_file(&file, limits.streams);
-        served
-            .map_err(|e| format!("listen-client-urls: cannot listen on {}: {e}", file.display()))?;
-    }
+    let serving = listen(front, settings, listening, limits).await?;
     actions.open(serving.inside());
     addresses::tell(settings, &everywhere, handle.published().users().enabled);
     Ok((serving, recording, door))
+}
+
+/// Opens the front at its ports and its files.
+async fn listen(
+    front: Front,
+    settings: &Settings,
+    ports: &[Listen],
+    limits: Limits,
+) -> Outcome<Serving> {
+    let mut serving = front.serve(ports, limits).await.map_err(|e| e.to_string())?;
+    for file in settings.socket_files() {
+        let failed = |e| format!("listen-client-urls: cannot listen on {}: {e}", file.display());
+        serving.serve_file(&file, limits.streams).map_err(failed)?;
+    }
+    Ok(serving)
 }
 
 /// What etcd's paths need, and those of a monitor that this node does not have.

@@ -193,13 +193,20 @@ pub async fn look(cell: &Keyspace, id: i64, with_keys: bool) -> Result<(Option<L
     Ok((Some(Lease { left_s, ttl_s, keys }), at))
 }
 
-/// The numbers of the leases, for whoever may read the keys of all.
+/// The numbers of the leases, for whoever may read the keys of all. Sessions of others are left out:
+/// most clusters have some of their own.
 pub async fn list(cell: &Keyspace) -> Result<(Vec<i64>, Stamp)> {
     cell.barrier().await?;
     let published = cell.handle().published();
     let at = cell.stamp(published.revision(), cell.handle().term());
-    let ids = published.leases()?;
-    ids.iter().try_for_each(|id| cell.permit_lease(*id, Right::Read))?;
+    let mut ids = Vec::new();
+    for id in published.leases()? {
+        match cell.permit_lease(id, Right::Read) {
+            Ok(()) => ids.push(id),
+            Err(_) if crate::session::known_here(cell, id)?.is_some() => {}
+            Err(refused) => return Err(refused),
+        }
+    }
     Ok((ids, at))
 }
 
