@@ -142,7 +142,7 @@ enum Stop {
 }
 
 /// The copy, as far as it has come.
-struct Copy<'c> {
+struct Follower<'c> {
     connect: &'c Connect,
     target: RestoreTarget,
     import: Import,
@@ -154,7 +154,7 @@ struct Copy<'c> {
 async fn follow(node: &NewNode, connect: &Connect, mut etcd: Connection) -> Outcome {
     let (target, users_mark) = (node.begin()?, users_mark(connect, &etcd).await?);
     let (import, users) = Default::default();
-    let mut copy = Copy { connect, target, import, revision: 0, users, users_mark };
+    let mut copy = Follower { connect, target, import, revision: 0, users, users_mark };
     {
         let (_part, file) = copy.snapshot(&etcd).await?;
         let put = |pairs| copy.target.put(pairs).map_err(|e| e.to_string());
@@ -170,7 +170,7 @@ async fn follow(node: &NewNode, connect: &Connect, mut etcd: Connection) -> Outc
         tokio::time::sleep(CONNECT_AGAIN).await;
         etcd = open(connect).await.unwrap_or(etcd);
     };
-    let Copy { mut target, import, revision, users, .. } = copy;
+    let Follower { mut target, import, revision, users, .. } = copy;
     let keys = import.pairs();
     leases.sort_unstable();
     let mut pairs: Vec<_> =
@@ -183,7 +183,7 @@ async fn follow(node: &NewNode, connect: &Connect, mut etcd: Connection) -> Outc
     node.finish(target, 0, keys, connect.output)
 }
 
-impl Copy<'_> {
+impl Follower<'_> {
     /// Only a snapshot has the hashes of passwords.
     async fn snapshot(&self, etcd: &Connection) -> Outcome<(Part, Bbolt)> {
         let path = self.target.dir().join("etcd.db");

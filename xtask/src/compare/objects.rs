@@ -1,7 +1,7 @@
 //! Objects beside MinIO, on one node and on four, with all data on the same disk and synced before
 //! they are acknowledged; listings of a million; and what the journal notices of large objects.
 
-use super::servers::{Running, cpu_of, free, fresh_dir, page, spawn, status_kib};
+use super::servers::{Running, cpu_of, free, fresh_dir, page, spawn, status_kib, until};
 use super::{build, machine, write_part};
 use crate::peers;
 use serde_json::Value;
@@ -50,18 +50,6 @@ fn ports(count: usize) -> Result<Vec<u16>, String> {
 
 fn addresses(ports: &[u16]) -> String {
     ports.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>().join(",")
-}
-
-/// Asks until it works.
-fn until(what: &str, mut works: impl FnMut() -> bool) -> Result<(), String> {
-    let begun = Instant::now();
-    while !works() {
-        if begun.elapsed() > Duration::from_secs(60) {
-            return Err(format!("{what} is not ready after a minute"));
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    Ok(())
 }
 
 impl Store {

@@ -58,6 +58,18 @@ impl Drop for Running {
     }
 }
 
+/// Asks until it works.
+pub fn until(what: &str, mut works: impl FnMut() -> bool) -> Result<(), String> {
+    let begun = Instant::now();
+    while !works() {
+        if begun.elapsed() > Duration::from_secs(300) {
+            return Err(format!("waited five minutes in vain for {what}"));
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    Ok(())
+}
+
 /// A port that nobody listens on.
 pub fn free() -> Result<u16, String> {
     let port = || TcpListener::bind("127.0.0.1:0")?.local_addr();

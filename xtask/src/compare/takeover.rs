@@ -1,20 +1,18 @@
 //! From etcd to Synod and back, by files beside `etcdutl`, and by a copy that follows. After each step the new
 //! server must have etcd's hash, leases and users.
 
-use super::servers::{Running, free, fresh_dir, spawn, status_kib};
+use super::servers::{Running, free, fresh_dir, spawn, status_kib, until};
 use super::{build, machine, write_part};
 use crate::peers;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// Keys are written a hundred at a time.
 const HUNDREDS: &str = "10000";
 const LEASES: usize = 100;
 const ROOT: &str = "--user=root:root";
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
-const WITHIN: Duration = Duration::from_secs(300);
 
 /// The programs of both sides, and where one node after another runs.
 struct Bench {
@@ -36,17 +34,6 @@ impl Node {
     fn made(&self) -> [String; 2] {
         [format!("--data-dir={}", self.dir), format!("--initial-cluster=default={}", self.peer)]
     }
-}
-
-fn until(what: &str, mut is: impl FnMut() -> bool) -> Result<(), String> {
-    let begun = Instant::now();
-    while !is() {
-        if begun.elapsed() > WITHIN {
-            return Err(format!("waited in vain for {what}"));
-        }
-        std::thread::sleep(LOOK_AGAIN);
-    }
-    Ok(())
 }
 
 fn output(command: &mut Command) -> Result<String, String> {

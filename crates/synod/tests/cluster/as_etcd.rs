@@ -2,27 +2,17 @@
 
 use crate::common::shell::{run, text, until};
 use crate::common::{etcdctls, free_ports, output};
+use crate::secure::pem;
+use crate::snapshots::Process;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 const READY: &str = "ready to serve client requests";
 
-fn pem(name: &str) -> String {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../door-prom/tests/it/tls");
-    dir.join(name).display().to_string()
-}
-
 struct Member {
-    child: Child,
+    _process: Process,
     log: PathBuf,
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }
 
 impl Member {
@@ -48,7 +38,7 @@ impl Member {
             .stdin(Stdio::null())
             .stderr(std::fs::File::create(&log).expect("a log"))
             .spawn();
-        Member { child: child.expect("it starts"), log }
+        Member { _process: Process(child.expect("it starts")), log }
     }
 
     fn has_logged(&self, words: &str) -> bool {

@@ -103,14 +103,19 @@ impl Five {
         all.len() == NODES && all.iter().all(|node| node["status"]["missing"] == 0)
     }
 
-    /// Damages every file of one node, and takes all from another one. Two copies of what was written last
-    /// may be all that there are, so only what has had all of its copies is damaged. Gives how many files.
-    fn lose_two_disks(&mut self) -> usize {
+    /// The copies and parts on the disk that is to be damaged.
+    fn files(&self) -> Vec<PathBuf> {
         let folders =
             std::fs::read_dir(self.cluster.nodes[0].dir.join("objects")).expect("objects");
         let folders = folders.flatten().filter(|folder| folder.file_name() != "unfinished");
         let files = folders.flat_map(|folder| std::fs::read_dir(folder.path()).expect("a folder"));
-        let files: Vec<PathBuf> = files.flatten().map(|file| file.path()).collect();
+        files.flatten().map(|file| file.path()).collect()
+    }
+
+    /// Damages every file of one node, and takes all from another one. Two copies of what was written last
+    /// may be all that there are, so only what has had all of its copies is damaged. Gives how many files.
+    fn lose_two_disks(&mut self) -> usize {
+        let files = self.files();
         // A write notes what is missing when it ends.
         std::thread::sleep(Duration::from_secs(6));
         until("all copies of these", || {
@@ -146,21 +151,23 @@ fn five_nodes_keep_what_was_acknowledged_through_lost_disks() {
     aws.s3(&urls[0], &["mb", "s3://busy"]);
     let args: Vec<&str> =
         ["-c", CLIENTS, &count].into_iter().chain(urls.iter().map(|u| &**u)).collect();
+    // A node has a copy of more than half of all objects: so this is early in the run.
+    let enough = count.parse::<usize>().expect("a number") / 10;
     let (mut rounds, mut damaged) = (0, 0);
     let may = std::thread::scope(|scope| {
         let clients = scope.spawn(|| aws.run("python", &args));
-        while !clients.is_finished() || rounds < 2 {
+        while !clients.is_finished() {
             // A new leader looks at the rules after 15 s.
             std::thread::sleep(Duration::from_secs(if rounds % 3 == 2 { 20 } else { 5 }));
             five.shake(rounds);
             rounds += 1;
-            if rounds == 2 {
+            if damaged == 0 && five.files().len() >= enough {
                 damaged = five.lose_two_disks();
             }
         }
         clients.join().expect("the clients end")
     });
-    assert!(damaged > 0, "nothing was there to be damaged");
+    assert!(damaged > 0, "the disk never had {enough} files to be damaged");
     five.shake(0);
     let list = five.cluster.folder().join("may");
     std::fs::write(&list, may).expect("a file");

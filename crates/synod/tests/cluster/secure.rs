@@ -26,7 +26,7 @@ impl Drop for Secure {
     }
 }
 
-fn pem(name: &str) -> String {
+pub fn pem(name: &str) -> String {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../door-prom/tests/it/tls");
     dir.join(name).display().to_string()
 }

@@ -117,9 +117,10 @@ pub fn fill(channel: impl Future<Output = Channel>, address: &str) -> String {
     lease.to_owned()
 }
 
-struct Node(Child);
+/// A process that ends with the test, whatever becomes of that.
+pub struct Process(pub Child);
 
-impl Drop for Node {
+impl Drop for Process {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -141,7 +142,7 @@ fn goes_on(file: &str, dir: &str, before: &Value, lease: &str) {
         .args(same)
         .stderr(Stdio::null())
         .spawn();
-    let _node = Node(node.expect("it starts"));
+    let _node = Process(node.expect("it starts"));
     let begun = Instant::now();
     while !synod(&["get", "k/0", "--endpoints", &at]).0 {
         assert!(begun.elapsed() < Duration::from_secs(30), "it does not answer");

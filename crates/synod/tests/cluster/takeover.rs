@@ -2,8 +2,8 @@
 
 use crate::common::shell::{run, synod, text, until};
 use crate::common::{Cluster, Etcd, block_on};
-use crate::snapshots::{ctl, fill, pairs};
-use std::process::{Child, Stdio};
+use crate::snapshots::{Process, ctl, fill, pairs};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicU64, Ordering};
 use synod_etcd_proto::etcdserverpb::{self as pb, auth_client::AuthClient, kv_client::KvClient};
 use tonic::Request;
@@ -49,17 +49,7 @@ async fn write(channel: Channel, count: &AtomicU64) -> i64 {
     }
 }
 
-/// Ends with the test, whatever becomes of that.
-struct Follower(Child);
-
-impl Drop for Follower {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-fn follow(cluster: &Cluster, i: usize, etcd: &str) -> Follower {
+fn follow(cluster: &Cluster, i: usize, etcd: &str) -> Process {
     let members: Vec<String> = (0..3).map(|i| format!("n{i}={}", cluster.peer_url(i))).collect();
     let (node, log) = (&cluster.nodes[i], cluster.folder().join(format!("follow{i}")));
     let child = synod(etcd, &["takeover", "follow", "--name", &node.name])
@@ -70,7 +60,7 @@ fn follow(cluster: &Cluster, i: usize, etcd: &str) -> Follower {
         .stdout(Stdio::null())
         .stderr(std::fs::File::create(&log).expect("a file"))
         .spawn();
-    let follower = Follower(child.expect("it starts"));
+    let follower = Process(child.expect("it starts"));
     until("a copy in step", || {
         std::fs::read_to_string(&log).is_ok_and(|log| log.contains("in step"))
     });
@@ -99,7 +89,7 @@ fn three_nodes_take_over_an_etcd_and_lose_no_write() {
             until("more writes", || count.load(Ordering::Relaxed) > before + 100);
             follower
         });
-        let followers: Vec<Follower> = followers.collect();
+        let followers: Vec<Process> = followers.collect();
         drop(switch);
         (writer.join().expect("it wrote"), followers)
     });
