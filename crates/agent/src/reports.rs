@@ -83,7 +83,7 @@ impl Reports {
         self.0.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    fn take(&self, report: Option<Report>) {
+    pub(crate) fn take(&self, report: Option<Report>) {
         let Some(report) = report else { return };
         let mut heard = self.heard();
         let now = heard.begun.elapsed().as_millis() as u64;

@@ -57,6 +57,27 @@ fn file(dir: &Path, id: &str) -> PathBuf {
     dir.join(format!("{}.json", id.bytes().map(byte).collect::<String>()))
 }
 
+/// Beside it, the last report. It is not synced: one that is lost or torn leaves the check critical.
+fn report_file(dir: &Path, id: &str) -> PathBuf {
+    file(dir, id).with_extension("report")
+}
+
+/// The last report, unless it is older than its time to live.
+fn last_report(file: &Path, ttl: Duration) -> Option<Report> {
+    let age = file.metadata().ok()?.modified().ok()?.elapsed().ok()?;
+    Report::decode(&std::fs::read(file).ok()?).filter(|_| age < ttl)
+}
+
+/// Removes a file, if it is there.
+fn remove(file: &Path) -> Outcome {
+    match std::fs::remove_file(file) {
+        Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
+            Err(format!("{}: {e}", file.display()))
+        }
+        _ => Ok(()),
+    }
+}
+
 impl Registered {
     /// Registers anew what is kept in the folder. The thread ends when all agents have.
     pub fn open(
@@ -118,6 +139,13 @@ impl Registered {
             }
             _ => {}
         }
+        let reports = report_file(&self.dir, &one.id);
+        // What it said under other checks says nothing of these.
+        if state.all.contains_key(&one.id) {
+            remove(&reports)?;
+        }
+        let checks =
+            CheckFlags::new(checks, one.every).by(Rules::Consul { follows: !one.no_redirects });
         let plan = Plan {
             service: one.service.clone(),
             instance,
@@ -127,8 +155,8 @@ impl Registered {
             tags: one.tags.clone(),
             needs: Vec::new(),
             mode: ServiceMode::ActiveActive,
-            checks: CheckFlags::new(checks, one.every)
-                .by(Rules::Consul { follows: !one.no_redirects }),
+            reported: checks.ttl().and_then(|ttl| last_report(&reports, ttl)),
+            checks,
             phi: PhiFlags::off(),
             on_promote: None,
             on_demote: None,
@@ -202,17 +230,18 @@ impl Registrar for Registered {
     }
 
     fn deregister(&self, id: &str) -> Result<bool, String> {
-        let path = file(&self.dir, id);
-        match std::fs::remove_file(&path).and_then(|()| synod_host::sync_dir(&self.dir)) {
-            Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-                // It would come back with the next start.
-                Err(format!("{}: {e}", path.display()))
-            }
-            _ => Ok(self.lock().all.remove(id).is_some()),
-        }
+        // Else it would come back with the next start.
+        remove(&report_file(&self.dir, id)).and_then(|()| remove(&file(&self.dir, id)))?;
+        synod_host::sync_dir(&self.dir).map_err(|e| format!("{}: {e}", self.dir.display()))?;
+        Ok(self.lock().all.remove(id).is_some())
     }
 
-    fn report(&self, one: &Registration, Report { healthy, why }: Report) -> Reported {
+    fn report(&self, one: &Registration, report: Report) -> Reported {
+        let file = report_file(&self.dir, &one.id);
+        if let Err(e) = std::fs::write(&file, report.encode()) {
+            tracing::warn!(target: "synod::proxy", file = %file.display(), error = %e, "a report is not kept");
+        }
+        let Report { healthy, why } = report;
         let (client, service, instance) =
             (self.client.clone(), one.service.clone(), self.instance(&one.id));
         Box::pin(async move {

@@ -18,7 +18,8 @@ use std::process::Stdio;
 use std::time::Duration;
 use synod_client::{Client, Error, Lock, LockOptions, Session, SessionOptions, SessionState};
 use synod_coord::{
-    Duty, Health, InstanceRecord, Role, ServiceMode, WARNING, handover_key, need_not_wait, office,
+    Duty, Health, InstanceRecord, Report, Role, ServiceMode, WARNING, handover_key, need_not_wait,
+    office,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -66,6 +67,8 @@ pub struct Plan {
     pub checks: CheckFlags,
     /// How the rhythm of its reports is judged.
     pub phi: PhiFlags,
+    /// What it has reported to an earlier agent, if that still counts.
+    pub reported: Option<Report>,
     /// Run by `sh -c` before it becomes the active one.
     pub on_promote: Option<String>,
     /// Run by `sh -c` when it is no more.
@@ -122,6 +125,7 @@ pub async fn run(client: Client, plan: Plan) -> Outcome {
 /// The same until that is true, or nobody can say so any more.
 pub async fn run_until(client: Client, plan: Plan, interrupt: watch::Receiver<bool>) -> Outcome {
     let reports = Reports::follow(&client, &plan.service, &plan.instance, &plan.phi);
+    reports.take(plan.reported.clone());
     // Without a command, somebody else answers at the ports.
     let runs = watch::Sender::new(plan.command.is_empty());
     let mut inbox = Inbox {

@@ -171,6 +171,7 @@ impl ServiceArgs {
                     },
                     checks: r.checks,
                     phi: r.phi,
+                    reported: None,
                     on_promote: r.on_promote,
                     on_demote: r.on_demote,
                     ttl: Duration::from_secs(r.ttl.max(1)),

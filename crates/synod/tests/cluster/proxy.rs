@@ -214,9 +214,22 @@ fn programs_register_themselves_as_they_do_at_consuls_agent() {
     until("the tag", || text(&run(&at, &list).stdout).contains("blue"));
     until("the tagged service", served);
     // What was registered comes back with the proxy.
+    let brief = r#"{"Name": "brief", "Port": 1, "Check": {"TTL": "1s", "Status": "passing"}}"#;
+    assert_eq!(put("service/register", brief).ok(), Some(200));
+    let reports = reports.replace("30s", "600s");
+    assert_eq!(put("service/register", &reports).ok(), Some(200));
+    status_is("job", "critical");
+    assert_eq!(put("check/warn/service:job?note=before", "").ok(), Some(200));
     proxy.kill();
+    until("the end of its sessions", || {
+        !text(&run(&at, &list).stdout).contains("blue") && !active()
+    });
     let _proxy = start();
     until("the service again", served);
+    // So does a report, while it lives.
+    status_is("job", "warning");
+    assert!(health("job").contains("before"));
+    until("a report that is too old", || health("brief").contains("has not reported yet"));
     assert_eq!(put("service/deregister/a", "").ok(), Some(200));
     until("its end", || !served());
     assert_eq!(put("service/deregister/a", "").ok(), Some(404));
