@@ -14,7 +14,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 use synod_base::NodeId;
 use synod_diagnose::{
-    Changed, Diagnosis, History, NO_INODES, Past, Record, Service, Timeline, judge, successor,
+    Changed, Diagnosis, History, NO_INODES, Past, Record, Service, Timeline, judge, remembered,
+    successor,
 };
 use synod_host::Handle;
 use synod_http::Body;
@@ -28,8 +29,7 @@ const WAITING_MAX: usize = 8;
 /// After a look at the keyspace comes a pause that is so many times as long, and no longer than this.
 const PAUSE_TIMES: u32 = 200;
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Incidents that are told of and kept, and how often they are written while one goes on.
-const INCIDENTS_MAX: usize = 200;
+/// How often the incidents are written while one goes on.
 const INCIDENTS_EVERY: Duration = Duration::from_secs(10);
 /// A disk that does not take the last words within this time goes without them.
 const LAST_WORDS_WITHIN: Duration = Duration::from_millis(500);
@@ -272,7 +272,7 @@ impl Recording {
         }
     }
 
-    /// The latest incidents that this node has seen, the newest first.
+    /// The incidents that go on, and the latest that this node has seen end; the newest first.
     pub(crate) fn incidents(&self) -> Vec<Value> {
         let mut all = self.history().all();
         let timeline = self.timeline();
@@ -280,7 +280,11 @@ impl Recording {
             past.incident.change = timeline.fitting(&past.incident, past.from_ms);
         }
         let own = all.iter().map(|past| serde_json::json!(past));
-        own.chain(self.0.earlier.iter().cloned()).take(INCIDENTS_MAX).collect()
+        let (mut all, over): (Vec<Value>, Vec<Value>) =
+            own.chain(self.0.earlier.iter().cloned()).partition(|past| past["until_ms"].is_null());
+        all.extend(remembered(over, |past| past["cause"].as_str().unwrap_or_default()));
+        all.sort_by_key(|past| std::cmp::Reverse(past["from_ms"].as_u64()));
+        all
     }
 
     /// What was changed, the newest first.

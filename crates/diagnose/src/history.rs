@@ -5,7 +5,8 @@
 
 use crate::judge::{Diagnosis, Incident};
 use serde::Serialize;
-use std::collections::VecDeque;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Looks in a row that must find an incident before it counts.
 const LOOKS: u32 = 3;
@@ -29,53 +30,62 @@ struct Open {
     seen: u32,
 }
 
+/// An incident is the same as long as its cause and its place are.
+type Key = (&'static str, String);
+
+fn key(incident: &Incident) -> Key {
+    (incident.cause, incident.node.clone())
+}
+
+/// Shortens a list of incidents, the newest first, to those that are remembered. The causes take turns: hundreds
+/// of services that fail must not push out the node that they ran on.
+pub fn remembered<T>(all: Vec<T>, cause: impl Fn(&T) -> &str) -> Vec<T> {
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut turn = |past| *counts.entry(cause(past)).and_modify(|count| *count += 1).or_default();
+    let mut turns: Vec<(usize, usize)> = all.iter().map(&mut turn).zip(0..).collect();
+    turns.sort_unstable();
+    let kept: BTreeSet<usize> = turns.into_iter().take(KEPT).map(|(_, at)| at).collect();
+    all.into_iter().zip(0..).filter(|(_, at)| kept.contains(at)).map(|(past, _)| past).collect()
+}
+
 /// See the file's header.
 #[derive(Default)]
 pub struct History {
-    open: Vec<Open>,
-    over: VecDeque<Past>,
+    open: BTreeMap<Key, Open>,
+    /// What ended last is first.
+    over: Vec<Past>,
 }
 
 impl History {
     /// Takes in what was found at a moment. Gives the incidents that begin to count with it, and
     /// those that are over.
     pub fn look(&mut self, at_ms: u64, found: &Diagnosis) -> (Vec<Past>, Vec<Past>) {
-        let (mut begun, mut ended) = (Vec::new(), Vec::new());
-        let same = |a: &Incident, b: &Incident| (a.cause, &a.node) == (b.cause, &b.node);
+        let mut begun = Vec::new();
+        let mut before = std::mem::take(&mut self.open);
         for incident in &found.incidents {
-            match self.open.iter_mut().find(|open| same(&open.past.incident, incident)) {
-                Some(open) => {
-                    open.past.incident = incident.clone();
-                    open.seen = open.seen.saturating_add(1);
-                    if open.seen == LOOKS {
-                        begun.push(open.past.clone());
-                    }
-                }
-                None => {
-                    let past = Past { incident: incident.clone(), from_ms: at_ms, until_ms: None };
-                    self.open.push(Open { past, seen: 1 });
-                }
+            let Entry::Vacant(place) = self.open.entry(key(incident)) else { continue };
+            let was = before.remove(place.key());
+            let (from_ms, seen) =
+                was.map_or((at_ms, 1), |was| (was.past.from_ms, was.seen.saturating_add(1)));
+            let past = Past { incident: incident.clone(), from_ms, until_ms: None };
+            if seen == LOOKS {
+                begun.push(past.clone());
             }
+            place.insert(Open { past, seen });
         }
-        self.open.retain(|open| {
-            let goes_on = found.incidents.iter().any(|i| same(i, &open.past.incident));
-            if !goes_on && open.seen >= LOOKS {
-                ended.push(Past { until_ms: Some(at_ms), ..open.past.clone() });
-            }
-            goes_on
-        });
-        for past in &ended {
-            if self.over.len() == KEPT {
-                self.over.pop_front();
-            }
-            self.over.push_back(past.clone());
+        let counted = before.into_values().filter(|open| open.seen >= LOOKS);
+        let ended: Vec<Past> =
+            counted.map(|open| Past { until_ms: Some(at_ms), ..open.past }).collect();
+        if !ended.is_empty() {
+            let over = ended.iter().cloned().chain(self.over.drain(..)).collect();
+            self.over = remembered(over, |past| past.incident.cause);
         }
         (begun, ended)
     }
 
     /// Those that count, the newest first.
     pub fn all(&self) -> Vec<Past> {
-        let open = self.open.iter().filter(|open| open.seen >= LOOKS);
+        let open = self.open.values().filter(|open| open.seen >= LOOKS);
         let mut all: Vec<Past> =
             open.map(|open| open.past.clone()).chain(self.over.iter().cloned()).collect();
         all.sort_by_key(|past| std::cmp::Reverse(past.from_ms));
@@ -84,10 +94,7 @@ impl History {
 
     /// When an incident was seen first that is there now.
     pub fn since(&self, incident: &Incident) -> Option<u64> {
-        let same = |open: &&Open| {
-            (open.past.incident.cause, &open.past.incident.node) == (incident.cause, &incident.node)
-        };
-        self.open.iter().find(same).map(|open| open.past.from_ms)
+        self.open.get(&key(incident)).map(|open| open.past.from_ms)
     }
 }
 
@@ -129,5 +136,26 @@ mod tests {
         assert_eq!(look(5, &[]), (vec![], vec!["n1".into()]));
         let all = history.all();
         assert_eq!((all.len(), all[0].from_ms, all[0].until_ms), (1, 1, Some(5)));
+    }
+
+    #[test]
+    fn two_verdicts_of_one_look_count_once() {
+        let mut history = History::default();
+        let begun = [1, 2, 3].map(|at| history.look(at, &found(&["web", "web"])).0.len());
+        assert_eq!(begun, [0, 0, 1]);
+    }
+
+    #[test]
+    fn hundreds_of_one_cause_push_out_no_other() {
+        let names: Vec<String> = (0..500).map(|i| format!("s{i}")).collect();
+        let mut services = found(&names.iter().map(String::as_str).collect::<Vec<_>>());
+        services.incidents.iter_mut().for_each(|one| one.cause = "service down");
+        let mut history = History::default();
+        (0..3).for_each(|at| drop(history.look(at, &found(&["n1"]))));
+        (3..6).for_each(|at| drop(history.look(at, &services)));
+        assert_eq!(history.all().len(), 501, "what goes on is never forgotten");
+        history.look(6, &found(&[]));
+        let all = history.all();
+        assert_eq!((all.len(), &all[KEPT - 1].incident.node[..]), (KEPT, "n1"));
     }
 }

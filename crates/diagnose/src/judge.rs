@@ -28,6 +28,8 @@ pub const ASKED_TO: &str = "it was told to stop";
 const LATELY_MS: u64 = 3_600_000;
 /// A certificate that ends so soon is told of.
 const CERTIFICATE_SOON_S: i64 = 30 * 86_400;
+/// With so many incidents of one cause, the summary says how many they are.
+const MANY: usize = 4;
 /// Fewer writes say little.
 const WRITES_MIN: u64 = 3;
 
@@ -127,7 +129,10 @@ pub fn judge(nodes: Vec<Node>, services: &[Service]) -> Diagnosis {
         None if answering < nodes.len() => format!("No fault is known, but only {count}."),
         None if leader.is_none() => format!("No fault is known yet: {count}."),
         None => format!("All is well: {count}."),
-        Some(worst) => format!("{} ({count}).", worst.what),
+        Some(worst) => match incidents.iter().filter(|one| one.cause == worst.cause).count() {
+            alike @ MANY.. => format!("{}, and {} more like it ({count}).", worst.what, alike - 1),
+            _ => format!("{} ({count}).", worst.what),
+        },
     };
     let mut warnings = warnings(&nodes);
     warnings.extend(harmless.into_iter().map(|slow| Warning {
@@ -395,6 +400,15 @@ pub(crate) mod tests {
         let judged = judge(cluster(), &[]);
         assert_eq!((judged.incidents, judged.warnings), (vec![], vec![]));
         assert_eq!(judged.summary, "All is well: 3 of 3 nodes answer, n1 leads.");
+    }
+
+    #[test]
+    fn the_summary_counts_what_fails_in_crowds() {
+        let down = |i| Service { name: format!("s{i}"), instances: 1, ..Service::default() };
+        let summary = judge(cluster(), &(0..300).map(down).collect::<Vec<_>>()).summary;
+        assert!(
+            summary.starts_with("The service s0 has no healthy instance, and 299 more like it")
+        );
     }
 
     #[test]

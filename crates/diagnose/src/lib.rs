@@ -30,7 +30,7 @@ mod zookeeper;
 pub use changes::{Changed, Kind, Timeline};
 pub use checks::{Checked, Checks, Turn};
 pub use heal::successor;
-pub use history::{History, Past};
+pub use history::{History, Past, remembered};
 pub use judge::{ASKED_TO, Certainty, Diagnosis, Incident, Warning, judge};
 pub use runs_out::NO_INODES;
 pub use signals::{

@@ -5,9 +5,9 @@
 
 use crate::judge::{Certainty, Incident, Warning};
 use crate::signals::{Release, Service};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// Instances that an incident names.
+/// Instances or services that an incident names.
 const NAMED_MAX: usize = 5;
 
 impl Service {
@@ -26,45 +26,71 @@ impl Service {
     }
 }
 
-fn named<'a>(all: &'a [Service], name: &str) -> Option<&'a Service> {
-    all.iter().find(|service| service.name == name)
-}
+/// For each service by its name, some others.
+type Edges<'a> = BTreeMap<&'a str, Vec<&'a str>>;
 
-/// All services that one needs, directly or by way of others.
-fn needed<'a>(all: &'a [Service], by: &'a Service) -> BTreeSet<&'a str> {
-    let (mut found, mut next) = (BTreeSet::new(), vec![by]);
-    while let Some(service) = next.pop() {
-        for name in &service.needs {
-            if found.insert(&name[..]) {
-                next.extend(named(all, name));
-            }
-        }
+/// All that these lead to, directly or by way of others.
+fn reached<'a>(edges: &Edges<'a>, from: &'a str) -> BTreeSet<&'a str> {
+    let (mut found, mut next) = (BTreeSet::new(), vec![from]);
+    while let Some(name) = next.pop() {
+        next.extend(edges.get(name).into_iter().flatten().filter(|name| found.insert(**name)));
     }
     found
 }
 
-/// Services that fail, and need this one.
-fn victims<'a>(all: &'a [Service], of: &str) -> Vec<&'a str> {
-    let suffers = |service: &&Service| {
-        service.name != of && service.fails() && needed(all, service).contains(of)
-    };
-    all.iter().filter(suffers).map(|service| &service.name[..]).collect()
+/// Who needs whom.
+#[derive(Default)]
+struct Needs<'a> {
+    named: BTreeMap<&'a str, &'a Service>,
+    needed_by: Edges<'a>,
+    /// Those that need one which is down or gone. Of those that need each other, each is a cause.
+    suffer: BTreeSet<&'a str>,
 }
 
-/// Whether a service fails because one that it needs is down or gone. Of those that need each other,
-/// each is a cause.
-fn suffers(all: &[Service], service: &Service) -> bool {
-    needed(all, service).into_iter().any(|name| match named(all, name) {
-        None => true,
-        Some(other) => other.is_down() && !needed(all, other).contains(&service.name[..]),
-    })
+impl<'a> Needs<'a> {
+    fn among(all: &'a [Service]) -> Needs<'a> {
+        let (mut own, mut needs) = (Needs::default(), Edges::new());
+        for service in all {
+            own.named.insert(&service.name, service);
+            for need in &service.needs {
+                needs.entry(&service.name).or_default().push(need);
+                own.needed_by.entry(need).or_default().push(&service.name);
+            }
+        }
+        for &name in own.needed_by.keys() {
+            if own.named.get(name).is_none_or(|service| service.is_down()) {
+                own.suffer.extend(reached(&own.needed_by, name).difference(&reached(&needs, name)));
+            }
+        }
+        own
+    }
+
+    /// Services that fail, and need this one.
+    fn victims(&self, of: &'a str) -> Vec<&'a str> {
+        let fails = |name: &&str| *name != of && self.named[name].fails();
+        reached(&self.needed_by, of).into_iter().filter(fails).collect()
+    }
+
+    /// Whether it fails, and not because of another one.
+    fn is_cause(&self, service: &Service) -> bool {
+        service.fails() && !self.suffer.contains(&service.name[..])
+    }
+
+    /// Services without any instance that others need, which fail.
+    fn gone(&self) -> impl Iterator<Item = (&'a str, Vec<&'a str>)> {
+        let gone = self.needed_by.keys().filter(|name| !self.named.contains_key(*name));
+        gone.map(|name| (*name, self.victims(name))).filter(|(_, by)| !by.is_empty())
+    }
 }
 
 fn list(names: &[&str]) -> String {
     match names {
         [] => String::new(),
         [one] => (*one).to_owned(),
-        [first @ .., last] => format!("{} and {last}", first.join(", ")),
+        [first @ .., last] if first.len() <= NAMED_MAX => {
+            format!("{} and {last}", first.join(", "))
+        }
+        _ => format!("{} and {} more", names[..NAMED_MAX].join(", "), names.len() - NAMED_MAX),
     }
 }
 
@@ -78,24 +104,16 @@ fn harm_with(victims: &[&str]) -> String {
 
 /// What is wrong with them now.
 pub(crate) fn incidents(all: &[Service]) -> Vec<Incident> {
-    let mut found: Vec<Incident> =
-        gone(all).into_iter().map(|(name, by)| gone_one(name, &by)).collect();
-    for service in all.iter().filter(|service| service.fails() && !suffers(all, service)) {
+    let needs = Needs::among(all);
+    let mut found: Vec<Incident> = needs.gone().map(|(name, by)| gone_one(name, &by)).collect();
+    for service in all.iter().filter(|service| needs.is_cause(service)) {
         found.extend(match service.is_down() {
             true if !service.flapping.is_empty() => Some(flaps(service)),
-            true => Some(down(service, &victims(all, &service.name))),
+            true => Some(down(service, &needs.victims(&service.name))),
             false => bad_release(service),
         });
     }
     found
-}
-
-/// Services without any instance that others need, which fail.
-fn gone(all: &[Service]) -> Vec<(&str, Vec<&str>)> {
-    let names: BTreeSet<&str> =
-        all.iter().flat_map(|s| s.needs.iter().map(|name| &name[..])).collect();
-    let gone = names.into_iter().filter(|name| named(all, name).is_none());
-    gone.map(|name| (name, victims(all, name))).filter(|(_, by)| !by.is_empty()).collect()
 }
 
 fn incident(cause: &'static str, service: &str, what: String, harm: String) -> Incident {
@@ -181,17 +199,13 @@ fn bad_release(service: &Service) -> Option<Incident> {
 
 /// What may become an incident.
 pub(crate) fn warnings(all: &[Service]) -> Vec<Warning> {
-    let mut found = Vec::new();
+    let (needs, mut found) = (Needs::among(all), Vec::new());
     for service in all {
         let name = &service.name;
         if let Some((instance, _)) = service.flapping.first().filter(|_| !service.is_down()) {
             let what = format!("The check of {instance} of {name} passes and fails in turn");
             found.push(Warning { what, remedy: STEADY_IT.into() });
-        } else if service.fails()
-            && !service.is_down()
-            && !suffers(all, service)
-            && bad_release(service).is_none()
-        {
+        } else if needs.is_cause(service) && !service.is_down() && bad_release(service).is_none() {
             let failing = service.instances - service.healthy;
             let why = match service.why.is_empty() {
                 true => String::new(),
@@ -203,9 +217,8 @@ pub(crate) fn warnings(all: &[Service]) -> Vec<Warning> {
                 remedy: format!("`synod service list {name}` shows which"),
             });
         }
-        for need in
-            service.needs.iter().filter(|need| !service.fails() && named(all, need).is_none())
-        {
+        let is_gone = |need: &&String| !service.fails() && !needs.named.contains_key(&need[..]);
+        for need in service.needs.iter().filter(is_gone) {
             found.push(Warning {
                 what: format!("{name} needs the service {need}, which has no instance"),
                 remedy: format!("start {need}, or register {name} without it"),
@@ -245,6 +258,16 @@ mod tests {
         // Two that need each other: nobody can tell which was first.
         let ring = [service("a", 1, 0, &["b"]), service("b", 1, 0, &["a"])];
         assert_eq!(causes(&ring).len(), 2);
+    }
+
+    #[test]
+    fn of_hundreds_that_suffer_a_few_are_named() {
+        let mut all: Vec<_> =
+            (0..500).map(|i| service(&format!("s{i:03}"), 1, 0, &["db"])).collect();
+        all.push(service("db", 1, 0, &[]));
+        let found = incidents(&all);
+        assert_eq!(found.len(), 1);
+        assert!(found[0].harm.ends_with("s003, s004 and 495 more, which need it, fail too"));
     }
 
     #[test]

@@ -5,6 +5,7 @@ use super::{Connect, Format};
 use crate::Outcome;
 use clap::Args;
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_agent::printable;
@@ -14,6 +15,8 @@ use tokio::task::JoinSet;
 
 /// Decisions that are shown of the time before.
 const EVENTS_SHOWN: usize = 12;
+/// Incidents of one cause, and warnings, that `synod explain` shows: the first lines must stay on the screen.
+const ALIKE_SHOWN: usize = 5;
 /// Exit codes of `synod doctor`: there is something to do; nobody answers; the user may not know (as
 /// sysexits.h has them).
 const FINDINGS: i32 = 1;
@@ -171,7 +174,7 @@ impl ExplainArgs {
         match self.connect.output {
             Format::Json => println!("{found}"),
             Format::Text if self.changes => print!("{}", changes(&found)),
-            Format::Text => print!("{}", words(&found)),
+            Format::Text => print!("{}", words(&found, ALIKE_SHOWN)),
         }
         Ok(())
     }
@@ -192,7 +195,7 @@ impl DoctorArgs {
         };
         match self.connect.output {
             Format::Json => println!("{found}"),
-            Format::Text => print!("{}", words(&found)),
+            Format::Text => print!("{}", words(&found, usize::MAX)),
         }
         let some = |name: &str| found[name].as_array().is_some_and(|all| !all.is_empty());
         if some("incidents") || some("warnings") {
@@ -268,7 +271,7 @@ fn changes(all: &Value) -> String {
 }
 
 /// The diagnosis for people. Names and reasons may hold anything: they are printed escaped.
-fn words(found: &Value) -> String {
+fn words(found: &Value, alike_shown: usize) -> String {
     let text = |value: &Value| printable(value.as_str().unwrap_or_default());
     let mut out = String::new();
     if let Some(at) = found["at_ms"].as_u64() {
@@ -287,7 +290,13 @@ fn words(found: &Value) -> String {
         out += "\n\n";
     }
     out += &format!("{}\n", text(&found["summary"]));
-    for incident in found["incidents"].as_array().into_iter().flatten() {
+    let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+    let mut is_shown = |kind: String| {
+        *counts.entry(kind).and_modify(|count| *count += 1).or_insert(1) <= alike_shown
+    };
+    let incidents = found["incidents"].as_array().into_iter().flatten();
+    for incident in incidents.filter(|one| is_shown(format!("incidents ({})", text(&one["cause"]))))
+    {
         let since = match incident["since_ms"].as_u64() {
             Some(since) => format!(", since {} UTC", date(since)),
             None => String::new(),
@@ -303,9 +312,13 @@ fn words(found: &Value) -> String {
         }
         out += &format!("  do    {}\n", text(&incident["remedy"]));
     }
-    for warning in found["warnings"].as_array().into_iter().flatten() {
+    let warnings = found["warnings"].as_array().into_iter().flatten();
+    for warning in warnings.filter(|_| is_shown("warnings".into())) {
         let (what, remedy) = (text(&warning["what"]), text(&warning["remedy"]));
         out += &format!("\n{what} (warning)\n  do    {remedy}\n");
+    }
+    for (kind, count) in counts.into_iter().filter(|(_, count)| *count > alike_shown) {
+        out += &format!("\nThese are {alike_shown} of {count} {kind}. `--output json` has all.\n");
     }
     let events = found["events"].as_array().into_iter().flatten();
     for (i, event) in events.enumerate() {
@@ -323,11 +336,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_crowd_of_incidents_hides_no_other() {
+        let mut all = vec![serde_json::json!({"cause": "service down", "what": "a service"}); 300];
+        all.push(serde_json::json!({"cause": "no workers", "what": "jobs wait"}));
+        let found = serde_json::json!({"incidents": all});
+        let told = words(&found, ALIKE_SHOWN);
+        assert_eq!((told.matches("a service").count(), told.matches("jobs wait").count()), (5, 1));
+        assert!(told.ends_with("5 of 300 incidents (service down). `--output json` has all.\n"));
+        assert_eq!(words(&found, usize::MAX).matches("a service").count(), 300);
+    }
+
+    #[test]
     fn a_name_cannot_write_on_the_terminal() {
         let found = serde_json::json!({"summary": "n\u{1b}[31m1 is down", "incidents": [
             {"what": "a", "certainty": "likely", "harm": "b", "evidence": ["c", "d"], "remedy": "e"}]});
         assert_eq!(
-            words(&found),
+            words(&found, ALIKE_SHOWN),
             "n\\u{1b}[31m1 is down\n\na (likely)\n  harm  b\n  why   c\n        d\n  do    e\n"
         );
     }
@@ -357,9 +381,9 @@ mod tests {
         note(Record { at_ms: 1_000, by: "n1".into(), events, ..Record::default() });
         let end = "its disk failed a sync".to_owned();
         note(Record { at_ms: 2_000, by: "n1".into(), end, ..Record::default() });
-        let all = words(&recorded(dir.path(), u64::MAX).expect("a record"));
+        let all = words(&recorded(dir.path(), u64::MAX).expect("a record"), ALIKE_SHOWN);
         assert!(all.contains("failed a sync") && all.contains("became leader"), "{all}");
-        let before = words(&recorded(dir.path(), 1_500).expect("a record"));
+        let before = words(&recorded(dir.path(), 1_500).expect("a record"), ALIKE_SHOWN);
         assert!(before.contains("as n1 noted") && !before.contains("sync"), "{before}");
     }
 }
