@@ -105,8 +105,9 @@ class Hold:
         await asyncio.Event().wait()
 
     async def __aenter__(self: S) -> S:
-        self._until = now() + (math.inf if self._timeout is None else self._timeout)
+        until = now() + (math.inf if self._timeout is None else self._timeout)
         await self._session.__aenter__()
+        self._until = until
         try:
             self._token = await first(self._take(), self._session._end())
             # After an outage, the answer can come before the next renewal does.

@@ -41,6 +41,7 @@ class Lease:
         self._id = 0
         self._safe_until = 0.0
         self._keeper: Optional[asyncio.Task[None]] = None
+        self._in_use = False
 
     @property
     def id(self) -> int:
@@ -95,10 +96,17 @@ class Lease:
             sent, self._safe_until = sending, sending + max(ttl, 0) * (1 - MARGIN)
 
     async def __aenter__(self: S) -> S:
-        if self._keeper is not None:
-            raise RuntimeError("it is in use already: make another one")
-        sent = now()
-        self._id, ttl = await self._open()
+        if self._in_use:
+            raise RuntimeError(
+                "another `with` block uses this object: make one for each block, as in "
+                "`with client.lock(name):`"
+            )
+        self._in_use, sent = True, now()
+        try:
+            self._id, ttl = await self._open()
+        except BaseException:
+            self._in_use = False
+            raise
         self._safe_until = sent + ttl * (1 - MARGIN)
         self._keeper = asyncio.create_task(self._keep(sent, ttl))
         return self
@@ -106,8 +114,10 @@ class Lease:
     async def __aexit__(self, *error: object) -> None:
         keeper, number = self._keeper, self._id
         self._keeper, self._id, self._safe_until = None, 0, 0.0
-        await stop(keeper)
-        self._safe_until = 0.0
+        try:
+            await stop(keeper)
+        finally:
+            self._in_use, self._safe_until = False, 0.0
         with contextlib.suppress(Error, TimeoutError):
             await first(self._close(number), timeout=CLOSE_WITHIN)
 

@@ -72,6 +72,23 @@ class Locks(OnOneNode):
     def sessions(self) -> list[str]:
         return [one.name for one in self.client.call(api.SessionListRequest()).sessions]
 
+    def test_one_object_serves_one_block_at_a_time(self) -> None:
+        async def work() -> None:
+            async with self.cluster.aio_client() as client:
+                lock = client.lock("one object", owner="one object")
+
+                async def hold() -> bool:
+                    async with lock:
+                        return lock.held
+
+                first, second = await asyncio.gather(hold(), hold(), return_exceptions=True)
+                self.assertIs(first, True)
+                self.assertRegex(repr(second), "RuntimeError.*one for each block")
+                self.assertTrue(await hold())
+
+        asyncio.run(work())
+        self.assertNotIn("one object", self.sessions())
+
     def test_a_cancelled_waiter_leaves_nothing_behind(self) -> None:
         async def give_up() -> None:
             async with self.cluster.aio_client() as client:
