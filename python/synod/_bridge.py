@@ -8,12 +8,16 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
+import sys
 import threading
 from collections.abc import Awaitable, Coroutine
 from typing import Any, Callable, ClassVar, Optional
 
 #: How long an interrupted call may take to give back what it holds, in seconds.
 CLEAN_UP_WITHIN = 3.0
+
+#: The methods that give something back.
+ENDS = ("__aexit__", "close")
 
 _lock = threading.Lock()
 _loop: Optional[asyncio.AbstractEventLoop] = None
@@ -57,6 +61,26 @@ def _run(work: Coroutine[Any, Any, Any]) -> Any:
         raise
 
 
+def _can_wait() -> bool:
+    """The loop's thread is gone while Python exits, and it cannot wait for itself.
+
+    A generator that stopped inside a `with` block leaves it wherever it is collected: there, too.
+    """
+    try:
+        on_the_loop = asyncio.get_running_loop() is _loop
+    except RuntimeError:
+        on_the_loop = False
+    return not on_the_loop and not sys.is_finalizing()
+
+
+def _end_later(work: Coroutine[Any, Any, Any]) -> None:
+    if sys.is_finalizing():
+        # The cluster ends the session when its time is over.
+        work.close()
+    else:
+        asyncio.run_coroutine_threadsafe(work, _running_loop())
+
+
 def _off_the_loop(function: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
     """A user's function may block, or call the client. So may a generator that it returns."""
     return lambda *arguments: asyncio.to_thread(lambda: list(function(*arguments)))
@@ -88,4 +112,14 @@ class Blocking:
     def _call(self, method: str, /, *arguments: Any, **named: Any) -> Any:
         passed = (_off_the_loop(one) if callable(one) else one for one in arguments)
         result = getattr(self._inner, method)(*passed, **named)
-        return self._wrap(_run(result) if inspect.iscoroutine(result) else result)
+        if not inspect.iscoroutine(result):
+            return self._wrap(result)
+        if not _can_wait():
+            if method in ENDS:
+                return _end_later(result)
+            result.close()
+            raise RuntimeError(
+                "the client cannot be called while Python exits, or on the client's own thread: "
+                "call it outside of finalizers and log handlers"
+            )
+        return self._wrap(_run(result))

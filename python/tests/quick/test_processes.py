@@ -1,0 +1,47 @@
+"""Programs that end, fork and collect garbage while they use a client."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import textwrap
+
+from ..support import PATIENCE, OnOneNode
+
+
+class Processes(OnOneNode):
+    def prints(self, program: str, expected: str) -> None:
+        """Runs a program that has a `client`. It must end, and without a complaint."""
+        head = f"import synod\nclient = synod.Client({self.cluster.endpoints})\n"
+        command = [sys.executable, "-c", head + textwrap.dedent(program)]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
+        self.assertEqual((done.stdout.strip(), done.stderr, done.returncode), (expected, "", 0))
+
+    def test_a_program_ends_with_a_generator_inside_a_block(self) -> None:
+        program = """
+            def values():
+                with client.lock("generator"), client.watch("generated") as changes:
+                    client.put("generated", "1")
+                    yield from changes
+
+            unfinished = values()
+            print(next(unfinished).value)"""
+        self.prints(program, "b'1'")
+
+    def test_a_generator_that_the_clients_thread_collects_gives_its_lock_back(self) -> None:
+        program = """
+            import gc
+
+            def holding():
+                with client.lock("collected", ttl=600):
+                    yield
+
+            gc.disable()
+            cycle = [holding()]
+            cycle.append(cycle)
+            next(cycle[0])
+            del cycle
+            synod._bridge._running_loop().call_soon_threadsafe(gc.collect)
+            with client.lock("collected"):
+                print("free")"""
+        self.prints(program, "free")
