@@ -13,10 +13,13 @@ import threading
 from collections.abc import Awaitable, Coroutine
 from typing import Any, Callable, ClassVar, Optional
 
+from . import aio
+
 #: How long an interrupted call may take to give back what it holds, in seconds.
 CLEAN_UP_WITHIN = 3.0
 
-#: The methods that give something back.
+#: The methods that start tasks on the loop, and those that end them.
+BEGINS = ("__aenter__", "__anext__", "next")
 ENDS = ("__aexit__", "close")
 
 _lock = threading.Lock()
@@ -91,6 +94,8 @@ class Blocking:
 
     _classes: ClassVar[dict[type, type[Blocking]]] = {}
     _inner: Any
+    #: The process whose loop has this object's tasks; 0 if it has none.
+    _process = 0
 
     def __init_subclass__(cls, of: Optional[type] = None) -> None:
         super().__init_subclass__()
@@ -110,6 +115,12 @@ class Blocking:
         return self._wrap(getattr(self._inner, name))
 
     def _call(self, method: str, /, *arguments: Any, **named: Any) -> Any:
+        if self._process not in (0, os.getpid()):
+            # A forked child that exits passes through its parent's `with` blocks.
+            if method in ENDS:
+                return None
+            kind = type(self).__name__
+            raise RuntimeError(f"this {kind} belongs to the parent process: make one in the child")
         passed = (_off_the_loop(one) if callable(one) else one for one in arguments)
         result = getattr(self._inner, method)(*passed, **named)
         if not inspect.iscoroutine(result):
@@ -122,4 +133,7 @@ class Blocking:
                 "the client cannot be called while Python exits, or on the client's own thread: "
                 "call it outside of finalizers and log handlers"
             )
-        return self._wrap(_run(result))
+        result = _run(result)
+        if method in BEGINS + ENDS and not isinstance(self._inner, aio.Client):
+            self._process = os.getpid() if method in BEGINS else 0
+        return self._wrap(result)

@@ -42,6 +42,7 @@ class Lease:
         self._safe_until = 0.0
         self._keeper: Optional[asyncio.Task[None]] = None
         self._in_use = False
+        self._process = 0
 
     @property
     def id(self) -> int:
@@ -53,7 +54,8 @@ class Lease:
     @property
     def alive(self) -> bool:
         """Whether you can rely on it at this moment."""
-        return now() < self._safe_until
+        # A forked child would not learn that its parent has given it back.
+        return now() < self._safe_until and self._process == os.getpid()
 
     async def wait_lost(self, timeout: Optional[float] = None) -> bool:
         """Waits until `alive` is false, for `timeout` seconds at most; whether it is."""
@@ -107,7 +109,7 @@ class Lease:
         except BaseException:
             self._in_use = False
             raise
-        self._safe_until = sent + ttl * (1 - MARGIN)
+        self._safe_until, self._process = sent + ttl * (1 - MARGIN), os.getpid()
         self._keeper = asyncio.create_task(self._keep(sent, ttl))
         return self
 

@@ -45,3 +45,22 @@ class Processes(OnOneNode):
             with client.lock("collected"):
                 print("free")"""
         self.prints(program, "free")
+
+    def test_a_forked_child_leaves_its_parents_lock_and_watch_alone(self) -> None:
+        program = """
+            import os, signal, sys, warnings
+
+            warnings.simplefilter("ignore", DeprecationWarning)
+            with client, client.lock("forked") as lock, client.watch("forked key") as changes:
+                if os.fork() == 0:
+                    signal.alarm(30)
+                    client.put("forked key", "child", holder=lock)
+                    try:
+                        changes.next()
+                    except RuntimeError as error:
+                        print(lock.held, "parent process" in str(error))
+                    sys.exit()
+                print(os.wait()[1], lock.held)
+                client.put("forked key", "parent", holder=lock)
+                print(changes.next(30).value, changes.next(30).value)"""
+        self.prints(program, "False True\n0 True\nb'child' b'parent'")
