@@ -6,6 +6,7 @@ That thread also renews sessions, whatever the program's own threads do meanwhil
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import inspect
 import os
 import sys
@@ -26,6 +27,28 @@ _lock = threading.Lock()
 _loop: Optional[asyncio.AbstractEventLoop] = None
 
 
+class _Loop(asyncio.SelectorEventLoop):
+    """Looks up names and runs users' functions on threads of their own.
+
+    The standard pool refuses work once the main thread has ended, although other threads go on.
+    """
+
+    def run_in_executor(  # type: ignore[override]
+        self, executor: object, function: Callable[..., Any], *arguments: Any
+    ) -> asyncio.Future[Any]:
+        done: concurrent.futures.Future[Any] = concurrent.futures.Future()
+
+        def run() -> None:
+            if done.set_running_or_notify_cancel():
+                try:
+                    done.set_result(function(*arguments))
+                except BaseException as error:
+                    done.set_exception(error)
+
+        threading.Thread(target=run, name="synod helper", daemon=True).start()
+        return asyncio.wrap_future(done, loop=self)
+
+
 def _forget_loop() -> None:
     """A forked child has no thread for its parent's loop, and must not touch its sockets."""
     global _lock, _loop
@@ -39,7 +62,7 @@ def _running_loop() -> asyncio.AbstractEventLoop:
     global _loop
     with _lock:
         if _loop is None:
-            loop = asyncio.new_event_loop()
+            loop = _Loop()
             threading.Thread(target=loop.run_forever, name="synod", daemon=True).start()
             _loop = loop
         return _loop

@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 import textwrap
+import unittest
 
 from ..support import PATIENCE, OnOneNode
 
@@ -64,3 +65,18 @@ class Processes(OnOneNode):
                 client.put("forked key", "parent", holder=lock)
                 print(changes.next(30).value, changes.next(30).value)"""
         self.prints(program, "False True\n0 True\nb'child' b'parent'")
+
+    @unittest.skipIf((3, 12) <= sys.version_info < (3, 12, 3), "no thread can start that late")
+    def test_a_thread_goes_on_after_the_main_thread(self) -> None:
+        port = self.cluster.endpoints[0].partition(":")[2]
+        program = f"""
+            import threading
+
+            def work():
+                threading.main_thread().join()
+                by_name = synod.Client("localhost:{port}")
+                by_name.transact(["late"], lambda found: [synod.Put("late", "1")])
+                print(by_name.get("late"))
+
+            threading.Thread(target=work).start()"""
+        self.prints(program, "b'1'")
