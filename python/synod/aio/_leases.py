@@ -72,14 +72,14 @@ class Lease:
         raise Lost("the session has ended: begin again")
 
     async def _open(self) -> tuple[int, int]:
-        granted = await self._transport.read(api.LeaseGrantRequest(self._ttl))
+        granted = await self._transport.urgent(api.LeaseGrantRequest(self._ttl))
         return granted.id, granted.ttl
 
     async def _renew(self, timeout: float) -> int:
-        return (await self._transport.read(api.LeaseKeepAliveRequest(self._id), timeout)).ttl
+        return (await self._transport.urgent(api.LeaseKeepAliveRequest(self._id), timeout)).ttl
 
     async def _close(self, number: int) -> None:
-        await self._transport.read(api.LeaseRevokeRequest(number))
+        await self._transport.urgent(api.LeaseRevokeRequest(number))
 
     async def _keep(self, sent: float, ttl: int) -> None:
         while ttl > 0:
@@ -132,11 +132,11 @@ class Session(Lease):
         self._request = api.SessionOpenRequest(self._ttl, lock_delay, name or own_name())
 
     async def _open(self) -> tuple[int, int]:
-        opened = await self._transport.read(self._request)
+        opened = await self._transport.urgent(self._request)
         return opened.session, opened.ttl_s
 
     async def _renew(self, timeout: float) -> int:
-        return (await self._transport.read(api.SessionKeepAliveRequest(self._id), timeout)).ttl_s
+        return (await self._transport.urgent(api.SessionKeepAliveRequest(self._id), timeout)).ttl_s
 
     async def _close(self, number: int) -> None:
-        await self._transport.read(api.SessionCloseRequest(number))
+        await self._transport.urgent(api.SessionCloseRequest(number))

@@ -9,7 +9,7 @@ from collections.abc import Awaitable
 from typing import Callable, NoReturn, Optional
 
 from .. import api
-from .._errors import Error, LoginExpired, NotDone, Refused, Unavailable, Uncertain
+from .._errors import Busy, Error, LoginExpired, Lost, NotDone, Refused, Unavailable, Uncertain
 from .._settings import Endpoint, Settings
 from .._wire import R, Request, Streaming
 from ._node import Exchange, Node
@@ -22,6 +22,8 @@ MEMBERS_EVERY = 60.0
 MEMBERS_WITHIN = 1.0
 #: The longest pause between two rounds over all nodes, in seconds.
 PAUSE_MAX = 1.0
+#: Calls that are under way at once. Each needs a connection, and so a file descriptor.
+CALLS_MAX = 64
 
 #: A node without a leader then refuses calls and ends streams, instead of letting them wait.
 NEEDS_LEADER = {"Grpc-Metadata-Hasleader": "true"}
@@ -47,15 +49,22 @@ class Transport:
         #: None: not logged in. Empty: the cluster has no users.
         self._token: Optional[str] = None
         self._logging_in: Optional[tuple[asyncio.AbstractEventLoop, asyncio.Lock]] = None
+        self._places: Optional[tuple[asyncio.AbstractEventLoop, asyncio.Semaphore]] = None
+        #: When a call last got an answer or a refusal.
+        self._answered = 0.0
 
     @property
     def endpoints(self) -> list[str]:
         """Those that are known to be the cluster's."""
         return [node.endpoint.url for node in self._nodes if node.trusted]
 
-    async def read(self, request: Request[R], timeout: Optional[float] = None) -> R:
+    async def read(self, request: Request[R]) -> R:
         """A call that does no harm if it happens twice."""
-        return await self.call(request, NEEDS_LEADER, repeat=True, timeout=timeout)
+        return await self.call(request, NEEDS_LEADER, repeat=True)
+
+    async def urgent(self, request: Request[R], timeout: Optional[float] = None) -> R:
+        """The same, ahead of the calls that wait for a place: a lease's time runs meanwhile."""
+        return await self._send(request, NEEDS_LEADER, True, timeout)
 
     async def write(self, request: Request[R], sequencer: str = "", waits: float = 0.0) -> R:
         """A call that must not happen twice. The server may take `waits` seconds on purpose."""
@@ -69,13 +78,33 @@ class Transport:
         repeat: bool,
         timeout: Optional[float] = None,
     ) -> R:
+        """Waits for a place among the calls, for as long as those before it get answers."""
+        loop, begun = asyncio.get_running_loop(), now()
+        if self._places is None or self._places[0] is not loop:
+            self._places = (loop, asyncio.Semaphore(CALLS_MAX))
+        async with self._places[1]:
+            if now() - max(begun, self._answered) > (timeout or self.timeout):
+                raise Unavailable(
+                    "the calls before this one got no answer, so it was not sent: "
+                    "`synod status` shows if the nodes run"
+                )
+            return await self._send(request, headers, repeat, timeout)
+
+    async def _send(
+        self, request: Request[R], headers: dict[str, str], repeat: bool, timeout: Optional[float]
+    ) -> R:
         async def whole(exchange: Exchange) -> R:
             answer = await self._ask(exchange, request, headers)
             if isinstance(request, Streaming):
                 await exchange.finish()
             return answer
 
-        exchange, answer = await self._in_turn(whole, repeat, timeout or self.timeout)
+        try:
+            exchange, answer = await self._in_turn(whole, repeat, timeout or self.timeout)
+        except (Busy, Lost, Refused):
+            self._answered = now()
+            raise
+        self._answered = now()
         exchange.close()
         await self._find_members(exchange.node)
         return answer

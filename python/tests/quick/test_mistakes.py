@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import pickle
@@ -66,6 +67,17 @@ class Mistakes(Case):
             client.put("a", "b")
         with self.assertRaises(synod.Unavailable), client.watch("a"):
             self.fail("it watches nothing")
+
+    def test_calls_behind_unanswered_ones_give_up_unsent(self) -> None:
+        address = free_address()
+        self.keep(socket.create_server(("127.0.0.1", int(address.split(":")[1]))))
+        client = synod.aio.Client(address, timeout=0.2)
+
+        async def last_of_many() -> object:
+            puts = (client.put("a", "b") for _ in range(300))
+            return (await asyncio.gather(*puts, return_exceptions=True))[-1]
+
+        self.assertRegex(repr(asyncio.run(last_of_many())), "^Unavailable.*not sent")
 
     def test_other_servers_are_told_from_nodes(self) -> None:
         for answer, error, advice in (

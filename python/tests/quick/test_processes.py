@@ -1,4 +1,4 @@
-"""Programs that end, fork and collect garbage while they use a client."""
+"""Programs that end, fork, collect garbage or have few file descriptors."""
 
 from __future__ import annotations
 
@@ -80,3 +80,16 @@ class Processes(OnOneNode):
 
             threading.Thread(target=work).start()"""
         self.prints(program, "b'1'")
+
+    def test_many_calls_at_once_need_few_file_descriptors(self) -> None:
+        program = f"""
+            import asyncio, resource
+
+            async def main():
+                async with synod.aio.Client({self.cluster.endpoints}) as client:
+                    puts = (client.put(f"many/{{n}}", "") for n in range(400))
+                    print(len(set(await asyncio.gather(*puts))))
+
+            resource.setrlimit(resource.RLIMIT_NOFILE, (128, 128))
+            asyncio.run(main())"""
+        self.prints(program, "400")
