@@ -47,10 +47,10 @@ def watch(transport: Transport, create: api.WatchCreateRequest) -> Stream[Change
     create = dataclasses.replace(create, progress_notify=True)
 
     async def produce(feed: Feed[Change]) -> None:
-        has_new_token = False
+        has_new_token, newest = False, 0
 
         async def take(answer: api.WatchResponse) -> None:
-            nonlocal has_new_token
+            nonlocal has_new_token, newest
             if answer.compact_revision:
                 raise Compacted(
                     f"the history before revision {answer.compact_revision} was compacted: read "
@@ -63,6 +63,9 @@ def watch(transport: Transport, create: api.WatchCreateRequest) -> Stream[Change
                 has_new_token = True
                 raise LoginExpired(answer.cancel_reason)
             has_new_token = False
+            if answer.created and revision_of(answer.header) < newest:
+                await _must_have_reached(transport, create.key, newest)
+            newest = max(newest, revision_of(answer.header))
             if not answer.events and not (answer.created and create.start_revision):
                 create.start_revision = max(create.start_revision, revision_of(answer.header) + 1)
             feed.begun.set()
@@ -74,6 +77,16 @@ def watch(transport: Transport, create: api.WatchCreateRequest) -> Stream[Change
         await transport.follow(lambda: api.WatchRequest(create), take)
 
     return Stream(produce)
+
+
+async def _must_have_reached(transport: Transport, key: bytes, revision: int) -> None:
+    """Tells a node that lags from a cluster with other data, where a watch would stay silent."""
+    found = await transport.read(api.RangeRequest(key, count_only=True))
+    if (current := revision_of(found.header)) < revision:
+        raise Compacted(
+            f"the cluster went back from revision {revision} to {current}, so its data were "
+            "replaced: read the current keys, and watch from the revision after theirs"
+        )
 
 
 def _refusal(reason: str) -> Exception:

@@ -92,3 +92,15 @@ class Faults(Case):
         surely_put(client, "where", "in the cell")
         self.cluster.kill(0)
         self.assertEqual(client.get("where"), b"in the cell")
+
+
+class NewData(Case):
+    def test_a_watch_tells_when_the_data_were_replaced(self) -> None:
+        cluster = synod.testing.Cluster(ports=PORTS)
+        with cluster:
+            client = cluster.client()
+            for _ in range(20):
+                client.put("old", "")
+            changes = self.keep(client.watch("new"))
+        with cluster, self.assertRaisesRegex(synod.Compacted, "went back.*read the current keys"):
+            changes.next(PATIENCE)
