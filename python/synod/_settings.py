@@ -87,7 +87,7 @@ class Settings:
             endpoints = _variable("SYNOD_ENDPOINTS") or DEFAULT_ENDPOINT
         names = endpoints.split(",") if isinstance(endpoints, str) else endpoints
         secure = self.ca is not None or self.cert is not None
-        self.endpoints = [Endpoint.parse(name.strip(), secure) for name in names]
+        self.endpoints = [Endpoint.parse(str(name).strip(), secure) for name in names]
         if not self.endpoints:
             raise ValueError(f"no endpoint is given: name a node, such as {DEFAULT_ENDPOINT}")
         self.tls = self._tls() if any(one.secure for one in self.endpoints) else None

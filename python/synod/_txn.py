@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Callable, Generic, Optional, Protocol, TypeVar, Union
 
 from . import api
-from ._wire import Data, raw
+from ._wire import Data, lease_id, raw
 
 V = TypeVar("V")
 
@@ -21,6 +21,9 @@ class Holder(Protocol):
 
 
 def sequencer_of(holder: Optional[Holder]) -> str:
+    if holder is not None and not hasattr(holder, "sequencer"):
+        kind = type(holder).__name__
+        raise TypeError(f"holder is a lock, an office or an instance of a service, not a {kind}")
     return "" if holder is None else holder.sequencer
 
 
@@ -121,9 +124,16 @@ Found = dict[Data, Optional[bytes]]
 Decide = Callable[[Found], Iterable[Operation]]
 
 
+def compare_of(condition: Condition) -> api.Compare:
+    if not isinstance(condition, Condition):
+        kind = type(condition).__name__
+        raise TypeError(f'a condition is written as synod.value(key) == "a", and is not a {kind}')
+    return condition.compare
+
+
 def request_of(operation: Operation) -> api.RequestOp:
     if isinstance(operation, Put):
-        put = api.PutRequest(raw(operation.key), raw(operation.value), operation.lease)
+        put = api.PutRequest(raw(operation.key), raw(operation.value), lease_id(operation.lease))
         return api.RequestOp(request_put=put)
     if isinstance(operation, Get):
         read = api.RangeRequest(*bounds(operation.key, operation.prefix))

@@ -24,6 +24,20 @@ def raw(data: Data) -> bytes:
     return bytes(data)
 
 
+def text(value: str, what: str) -> str:
+    """Unlike keys and values, names and paths cannot be bytes."""
+    if not isinstance(value, str):
+        advice = ".decode()" if isinstance(value, bytes) else "str()"
+        raise TypeError(f"{what} is a str, not {type(value).__name__}: use {advice}")
+    return value
+
+
+def lease_id(lease: int) -> int:
+    if lease and not isinstance(lease, int):
+        raise TypeError(f"give the `id` of a lease or a session, not a {type(lease).__name__}")
+    return lease
+
+
 class Choice(str, enum.Enum):
     """A value of an enum. A newer server may send one that this package does not list."""
 

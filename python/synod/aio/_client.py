@@ -9,7 +9,7 @@ from .. import api
 from .._keys import Change, Entries
 from .._settings import File, Settings
 from .._txn import Condition, Found, Holder, Operation, Outcome, bounds, sequencer_of
-from .._wire import Call, Data, R, raw
+from .._wire import Call, Data, R, lease_id, raw, text
 from . import _keys
 from ._elections import Election
 from ._files import Files
@@ -75,7 +75,7 @@ class Client:
         With the `id` of a lease or a session, the key ends when that does. With a `holder`, the
         cluster writes only if that lock or office is still held; otherwise `Lost` is raised.
         """
-        request = api.PutRequest(raw(key), raw(value), lease)
+        request = api.PutRequest(raw(key), raw(value), lease_id(lease))
         written = await self._transport.write(request, sequencer_of(holder))
         return _keys.revision_of(written.header)
 
@@ -146,15 +146,15 @@ class Client:
         `timeout` seconds of waiting, `Busy` is raised; 0 does not wait. `owner` is shown to people.
         """
         session = Session(self._transport, ttl, owner, lock_delay)
-        return Lock(self._transport, session, timeout, name, shared)
+        return Lock(self._transport, session, timeout, text(name, "a lock's name"), shared)
 
     def election(self, name: str) -> Election:
         """An election, in which one of several processes leads."""
-        return Election(self._transport, name)
+        return Election(self._transport, text(name, "an election's name"))
 
     def service(self, name: str) -> Service:
         """A service: register an instance of it, or find the instances."""
-        return Service(self._transport, name)
+        return Service(self._transport, text(name, "a service's name"))
 
     @property
     def files(self) -> Files:

@@ -9,7 +9,7 @@ from typing import Optional
 
 from .. import api
 from .._errors import Busy, Refused, Unavailable
-from .._wire import Data, raw
+from .._wire import Data, raw, text
 from ._holds import Lock, new_attempt
 from ._leases import Session, log
 from ._stream import Feed, Stream
@@ -103,6 +103,7 @@ class Election:
         `preempt`, a leader with a smaller priority is asked to resign. If this process dies,
         another leads after `ttl` seconds. After `timeout` seconds of waiting, `Busy` is raised.
         """
+        candidate = text(candidate, "a candidate's name")
         stand = api.ElectionStandRequest(
             self._name.encode(), priority=priority, preempts=preempt, owner=candidate
         )

@@ -7,7 +7,7 @@ from typing import Optional
 from .. import _errors, api
 from .._errors import Conflict, Refused
 from .._txn import Holder, sequencer_of
-from .._wire import Data, raw
+from .._wire import Data, lease_id, raw, text
 from ._stream import Feed, Stream
 from ._transport import Transport
 
@@ -15,6 +15,10 @@ from ._transport import Transport
 PAGE = 1_000
 #: Seconds that a server lets a write wait for other clients' caches.
 CACHES_WITHIN = 15.0
+
+
+def _path(path: str) -> str:
+    return text(path, "a path").strip("/")
 
 
 class Files:
@@ -30,7 +34,7 @@ class Files:
 
     async def entry(self, path: str) -> Optional[api.FileNode]:
         """A file with its contents and its generation; None if there is no such file."""
-        return (await self._transport.read(api.FileGetRequest(path.strip("/")))).node
+        return (await self._transport.read(api.FileGetRequest(_path(path)))).node
 
     async def set(
         self,
@@ -49,7 +53,13 @@ class Files:
         `parents` creates the files above it. With the `id` of a `session`, it ends when that does.
         """
         request = api.FileSetRequest(
-            path.strip("/"), raw(contents), new, generation, session, sequencer_of(holder), parents
+            _path(path),
+            raw(contents),
+            new,
+            generation,
+            lease_id(session),
+            sequencer_of(holder),
+            parents,
         )
         try:
             return (await self._transport.write(request, waits=CACHES_WITHIN)).generation
@@ -62,7 +72,7 @@ class Files:
         self, path: str, *, generation: int = 0, holder: Optional[Holder] = None
     ) -> bool:
         """Deletes a file that has none below it; whether there was one."""
-        request = api.FileDeleteRequest(path.strip("/"), generation, sequencer_of(holder))
+        request = api.FileDeleteRequest(_path(path), generation, sequencer_of(holder))
         try:
             await self._transport.write(request, waits=CACHES_WITHIN)
         except Refused as refused:
@@ -73,7 +83,7 @@ class Files:
 
     async def children(self, path: str = "") -> list[str]:
         """The names of the files directly below one, in order."""
-        request, names = api.FileListRequest(path.strip("/"), limit=PAGE), []
+        request, names = api.FileListRequest(_path(path), limit=PAGE), []
         while True:
             page = await self._transport.read(request)
             names += [child.name for child in page.children]
@@ -88,6 +98,6 @@ class Files:
         """
 
         async def produce(feed: Feed[api.FileEvent]) -> None:
-            await self._transport.follow(lambda: api.FileEventsRequest(path.strip("/")), feed.put)
+            await self._transport.follow(lambda: api.FileEventsRequest(_path(path)), feed.put)
 
         return Stream(produce)

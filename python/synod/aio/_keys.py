@@ -10,7 +10,7 @@ from typing import Callable, Optional, Union
 from .. import _errors, api
 from .._errors import Busy, Compacted, Denied, LoginExpired, Refused
 from .._keys import Change, Entries, change_of
-from .._txn import Condition, Found, Get, Operation, Outcome, mod_revision, request_of
+from .._txn import Condition, Found, Get, Operation, Outcome, compare_of, mod_revision, request_of
 from .._wire import Call, Data, R, raw
 from ._stream import Feed, Stream
 from ._transport import Transport
@@ -103,7 +103,7 @@ async def txn(
     otherwise: Iterable[Operation],
     sequencer: str,
 ) -> Outcome:
-    compares = [condition.compare for condition in when]
+    compares = [*map(compare_of, when)]
     request = api.TxnRequest(compares, [*map(request_of, then)], [*map(request_of, otherwise)])
     only_reads = not sequencer and all(op.request_range for op in request.success + request.failure)
 

@@ -35,7 +35,7 @@ class Lease:
 
     def __init__(self, transport: Transport, ttl: int) -> None:
         if ttl != int(ttl) or ttl < 1:
-            raise ValueError(f"ttl is {ttl}: give a whole number of seconds, 1 or more")
+            raise ValueError(f"ttl is {ttl!r}: give a whole number of seconds, 1 or more")
         self._transport = transport
         self._ttl = int(ttl)
         self._id = 0

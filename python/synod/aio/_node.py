@@ -185,6 +185,10 @@ class Exchange:
             return Refused(f"{where} has no {request._path}: {advice}", _errors.UNIMPLEMENTED)
         if "HTTP request to an HTTPS server" in text:
             return NotDone(_TLS_ADVICE)
+        if self._status == 405 or text.startswith("<?xml"):
+            advice = "it is not a port for clients, which is 2379 by default"
+            where = self.node.endpoint.address
+            return Refused(f"{where} does not speak etcd's API: {advice}", _errors.UNIMPLEMENTED)
         if self._status >= 500 or not text:
             return Unavailable(text or "the node ended the call without an answer")
         codes = {401: _errors.UNAUTHENTICATED, 403: _errors.PERMISSION_DENIED}

@@ -242,6 +242,10 @@ class Service:
         """
         if mode not in MODES:
             raise ValueError(f"mode is {mode!r}: say {' or '.join(map(repr, MODES))}")
+        if isinstance(tags, str) or isinstance(needs, str):
+            raise TypeError('tags and needs are lists of names, such as ["db"]')
+        if not isinstance(address, str):
+            raise TypeError(f'address is {address!r}: write it as "HOST:PORT"')
         record = api.ServiceRegisterRequest(
             self._name,
             instance or own_name(),

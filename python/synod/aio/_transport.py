@@ -38,8 +38,8 @@ def header(name: str, value: str) -> dict[str, str]:
 
 class Transport:
     def __init__(self, settings: Settings, timeout: float, discover: bool) -> None:
-        if not timeout > 0:
-            raise ValueError("timeout must be more than 0 seconds")
+        if not isinstance(timeout, (int, float)) or not timeout > 0:
+            raise ValueError(f"timeout is {timeout!r}: give a number of seconds, more than 0")
         self.settings, self.timeout = settings, timeout
         self._given = [Node(one, settings.tls, trusted=True) for one in settings.endpoints]
         #: The node that is asked first comes first.

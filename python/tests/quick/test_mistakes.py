@@ -8,6 +8,7 @@ import os
 import pickle
 import socket
 import threading
+from typing import Any, Callable
 from unittest import mock
 
 import synod
@@ -46,8 +47,12 @@ class Mistakes(Case):
 
     def test_wrong_settings_are_named(self) -> None:
         at = free_address()
+        pair: Any = ("localhost", 2379)
+        none: Any = None
         for make, advice in (
             (lambda: synod.Client("localhost"), "HOST:PORT"),
+            (lambda: synod.Client([pair]), "HOST:PORT"),
+            (lambda: synod.Client(at, timeout=none), "number of seconds"),
             (lambda: synod.Client([]), "no endpoint"),
             (lambda: synod.Client(at, user="ann"), "needs a password"),
             (lambda: synod.Client(at, key="ann.key"), "cert="),
@@ -58,6 +63,26 @@ class Mistakes(Case):
         ):
             with self.subTest(advice), self.assertRaisesRegex(ValueError, advice):
                 make()
+
+    def test_wrong_types_are_named(self) -> None:
+        client: Any = synod.Client(free_address())
+        mistakes: tuple[tuple[Callable[[], object], str], ...] = (
+            (lambda: client.lock(b"a"), r"lock's name is a str, not bytes: use \.decode"),
+            (lambda: client.election(b"a"), "election's name"),
+            (lambda: client.election("a").lead(7), "candidate's name is a str, not int"),
+            (lambda: client.service(b"a"), "service's name"),
+            (lambda: client.files.get(b"a"), "a path is a str"),
+            (lambda: client.put("a", "b", lease=client.lease()), "the `id`"),
+            (lambda: client.files.set("a", "b", session=client.session()), "the `id`"),
+            (lambda: client.txn(then=[synod.Put("a", "b", client.lease())]), "the `id`"),
+            (lambda: client.put("a", "b", holder=client.lease()), "holder is a lock"),
+            (lambda: client.txn([True]), "synod.value"),
+            (lambda: client.service("a").register(tags="blue"), "lists of names"),
+            (lambda: client.service("a").register(address=("a", 80)), "HOST:PORT"),
+        )
+        for call, advice in mistakes:
+            with self.subTest(advice), self.assertRaisesRegex(TypeError, advice):
+                call()
 
     def test_an_endpoint_where_nobody_listens_is_named(self) -> None:
         at = free_address()
@@ -83,6 +108,8 @@ class Mistakes(Case):
         for answer, error, advice in (
             (b"SSH-2.0-x\r\n", synod.Unavailable, "no answer in HTTP"),
             (http("404 Not Found", b"<html>"), synod.Refused, "not a port for clients"),
+            (http("403 Forbidden", b"<?xml ?>"), synod.Refused, "not a port for clients"),
+            (http("405 Not Allowed", b"only GET"), synod.Refused, "not a port for clients"),
             (http("200 OK", b"hello"), synod.Refused, "hello"),
         ):
             with self.subTest(advice), self.assertRaisesRegex(error, advice):
