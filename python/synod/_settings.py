@@ -90,9 +90,10 @@ class Settings:
         self.endpoints = [Endpoint.parse(str(name).strip(), secure) for name in names]
         if not self.endpoints:
             raise ValueError(f"no endpoint is given: name a node, such as {DEFAULT_ENDPOINT}")
-        self.tls = self._tls() if any(one.secure for one in self.endpoints) else None
 
-    def _tls(self) -> ssl.SSLContext:
+    def tls(self) -> Optional[ssl.SSLContext]:
+        if not any(one.secure for one in self.endpoints):
+            return None
         named = f"ca={self.ca!r}"
         try:
             context = ssl.create_default_context(cafile=self.ca)

@@ -41,7 +41,8 @@ class Transport:
         if not isinstance(timeout, (int, float)) or not timeout > 0:
             raise ValueError(f"timeout is {timeout!r}: give a number of seconds, more than 0")
         self.settings, self.timeout = settings, timeout
-        self._given = [Node(one, settings.tls, trusted=True) for one in settings.endpoints]
+        self._tls = settings.tls()
+        self._given = [Node(one, self._tls, trusted=True) for one in settings.endpoints]
         #: The node that is asked first comes first.
         self._nodes = list(self._given)
         self._cluster = 0
@@ -52,6 +53,10 @@ class Transport:
         self._places: Optional[tuple[asyncio.AbstractEventLoop, asyncio.Semaphore]] = None
         #: When a call last got an answer or a refusal.
         self._answered = 0.0
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """Another process gets the settings, and makes connections of its own."""
+        return Transport, (self.settings, self.timeout, self._members_due != math.inf)
 
     @property
     def endpoints(self) -> list[str]:
@@ -268,7 +273,7 @@ class Transport:
         listed = [one for url in urls if (one := _usable(url, asked.endpoint))]
         kept = [node for node in self._nodes if node in self._given or node.endpoint in listed]
         new = (one for one in dict.fromkeys(listed) if all(one != node.endpoint for node in kept))
-        self._nodes = kept + [Node(one, self.settings.tls, trusted=False) for one in new]
+        self._nodes = kept + [Node(one, self._tls, trusted=False) for one in new]
 
     def close(self) -> None:
         for node in self._nodes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import subprocess
 import sys
 import textwrap
@@ -93,3 +94,7 @@ class Processes(OnOneNode):
             resource.setrlimit(resource.RLIMIT_NOFILE, (128, 128))
             asyncio.run(main())"""
         self.prints(program, "400")
+
+    def test_a_client_can_be_sent_to_another_process(self) -> None:
+        self.client.put("pickled", "1")
+        self.assertEqual(pickle.loads(pickle.dumps(self.client)).get("pickled"), b"1")
