@@ -104,10 +104,12 @@ class Cluster:
 
     def client(self) -> Client:
         """A blocking client of this cluster."""
+        self._must_run()
         return _client(Client, self._clients)
 
     def aio_client(self) -> aio.Client:
         """A client of this cluster for asyncio."""
+        self._must_run()
         return _client(aio.Client, self._clients)
 
     def run(self, *arguments: str) -> str:
@@ -132,7 +134,8 @@ class Cluster:
 
     def kill(self, node: int) -> None:
         """Ends a node at once, as a crash does. Its data stay."""
-        process = self._processes.pop(self._name(node))
+        process = self._running(node)
+        del self._processes[self._name(node)]
         process.kill()
         process.wait()
 
@@ -145,11 +148,11 @@ class Cluster:
 
     def pause(self, node: int) -> None:
         """Makes a node hang: its connections stay open, and it answers nothing."""
-        self._processes[self._name(node)].send_signal(signal.SIGSTOP)
+        self._running(node).send_signal(signal.SIGSTOP)
 
     def resume(self, node: int) -> None:
         """Lets a paused node go on."""
-        self._processes[self._name(node)].send_signal(signal.SIGCONT)
+        self._running(node).send_signal(signal.SIGCONT)
 
     def log(self, node: int) -> str:
         """What a node has logged."""
@@ -160,10 +163,19 @@ class Cluster:
             raise ValueError(f"there is no node {node}: they are 0 to {self._nodes - 1}")
         return f"n{node + 1}"
 
-    def _path(self, name: str) -> Path:
+    def _must_run(self) -> tempfile.TemporaryDirectory[str]:
         if self._folder is None:
             raise Error("the cluster does not run: use it inside its `with` block")
-        return Path(self._folder.name, name)
+        return self._folder
+
+    def _running(self, node: int) -> subprocess.Popen[bytes]:
+        self._must_run()
+        if self._name(node) not in self._processes:
+            raise Error(f"node {node} was killed: start({node}) starts it again")
+        return self._processes[self._name(node)]
+
+    def _path(self, name: str) -> Path:
+        return Path(self._must_run().name, name)
 
     def _spawn(self, name: str, arguments: list[str]) -> None:
         with self._path(f"{name}.log").open("ab") as log:

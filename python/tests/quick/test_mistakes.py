@@ -12,9 +12,10 @@ from typing import Any, Callable
 from unittest import mock
 
 import synod
+import synod.testing
 from synod import api
 
-from ..support import Case, free_address
+from ..support import PORTS, Case, free_address
 
 
 def http(status: str, body: bytes) -> bytes:
@@ -152,3 +153,13 @@ class Mistakes(Case):
         self.assertEqual(shown, "AuthenticateRequest(name='ann', password=...)")
         error = pickle.loads(pickle.dumps(synod.Denied("no", 7)))
         self.assertEqual((type(error), str(error), error.code), (synod.Denied, "no", 7))
+
+    def test_a_cluster_for_tests_says_what_does_not_run(self) -> None:
+        cluster = synod.testing.Cluster(ports=PORTS)
+        with self.assertRaisesRegex(synod.Error, "`with` block"):
+            cluster.client()
+        with cluster:
+            cluster.kill(0)
+            for fault in (cluster.kill, cluster.pause, cluster.resume):
+                with self.assertRaisesRegex(synod.Error, "node 0 was killed"):
+                    fault(0)
