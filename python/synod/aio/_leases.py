@@ -35,12 +35,14 @@ class Lease:
 
     def __init__(self, transport: Transport, ttl: int) -> None:
         if ttl != int(ttl) or ttl < 1:
-            raise ValueError(f"ttl is {ttl}: give a whole number of seconds, 1 or more")
+            raise ValueError(f"ttl is {ttl!r}: give a whole number of seconds, 1 or more")
         self._transport = transport
         self._ttl = int(ttl)
         self._id = 0
         self._safe_until = 0.0
         self._keeper: Optional[asyncio.Task[None]] = None
+        self._in_use = False
+        self._process = 0
 
     @property
     def id(self) -> int:
@@ -52,7 +54,8 @@ class Lease:
     @property
     def alive(self) -> bool:
         """Whether you can rely on it at this moment."""
-        return now() < self._safe_until
+        # A forked child would not learn that its parent has given it back.
+        return now() < self._safe_until and self._process == os.getpid()
 
     async def wait_lost(self, timeout: Optional[float] = None) -> bool:
         """Waits until `alive` is false, for `timeout` seconds at most; whether it is."""
@@ -69,14 +72,14 @@ class Lease:
         raise Lost("the session has ended: begin again")
 
     async def _open(self) -> tuple[int, int]:
-        granted = await self._transport.read(api.LeaseGrantRequest(self._ttl))
+        granted = await self._transport.urgent(api.LeaseGrantRequest(self._ttl))
         return granted.id, granted.ttl
 
     async def _renew(self, timeout: float) -> int:
-        return (await self._transport.read(api.LeaseKeepAliveRequest(self._id), timeout)).ttl
+        return (await self._transport.urgent(api.LeaseKeepAliveRequest(self._id), timeout)).ttl
 
     async def _close(self, number: int) -> None:
-        await self._transport.read(api.LeaseRevokeRequest(number))
+        await self._transport.urgent(api.LeaseRevokeRequest(number))
 
     async def _keep(self, sent: float, ttl: int) -> None:
         while ttl > 0:
@@ -95,19 +98,28 @@ class Lease:
             sent, self._safe_until = sending, sending + max(ttl, 0) * (1 - MARGIN)
 
     async def __aenter__(self: S) -> S:
-        if self._keeper is not None:
-            raise RuntimeError("it is in use already: make another one")
-        sent = now()
-        self._id, ttl = await self._open()
-        self._safe_until = sent + ttl * (1 - MARGIN)
+        if self._in_use:
+            raise RuntimeError(
+                "another `with` block uses this object: make one for each block, as in "
+                "`with client.lock(name):`"
+            )
+        self._in_use, sent = True, now()
+        try:
+            self._id, ttl = await self._open()
+        except BaseException:
+            self._in_use = False
+            raise
+        self._safe_until, self._process = sent + ttl * (1 - MARGIN), os.getpid()
         self._keeper = asyncio.create_task(self._keep(sent, ttl))
         return self
 
     async def __aexit__(self, *error: object) -> None:
         keeper, number = self._keeper, self._id
         self._keeper, self._id, self._safe_until = None, 0, 0.0
-        await stop(keeper)
-        self._safe_until = 0.0
+        try:
+            await stop(keeper)
+        finally:
+            self._in_use, self._safe_until = False, 0.0
         with contextlib.suppress(Error, TimeoutError):
             await first(self._close(number), timeout=CLOSE_WITHIN)
 
@@ -120,11 +132,11 @@ class Session(Lease):
         self._request = api.SessionOpenRequest(self._ttl, lock_delay, name or own_name())
 
     async def _open(self) -> tuple[int, int]:
-        opened = await self._transport.read(self._request)
+        opened = await self._transport.urgent(self._request)
         return opened.session, opened.ttl_s
 
     async def _renew(self, timeout: float) -> int:
-        return (await self._transport.read(api.SessionKeepAliveRequest(self._id), timeout)).ttl_s
+        return (await self._transport.urgent(api.SessionKeepAliveRequest(self._id), timeout)).ttl_s
 
     async def _close(self, number: int) -> None:
-        await self._transport.read(api.SessionCloseRequest(number))
+        await self._transport.urgent(api.SessionCloseRequest(number))

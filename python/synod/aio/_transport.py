@@ -9,7 +9,7 @@ from collections.abc import Awaitable
 from typing import Callable, NoReturn, Optional
 
 from .. import api
-from .._errors import Error, LoginExpired, NotDone, Refused, Unavailable, Uncertain
+from .._errors import Busy, Error, LoginExpired, Lost, NotDone, Refused, Unavailable, Uncertain
 from .._settings import Endpoint, Settings
 from .._wire import R, Request, Streaming
 from ._node import Exchange, Node
@@ -22,6 +22,8 @@ MEMBERS_EVERY = 60.0
 MEMBERS_WITHIN = 1.0
 #: The longest pause between two rounds over all nodes, in seconds.
 PAUSE_MAX = 1.0
+#: Calls that are under way at once. Each needs a connection, and so a file descriptor.
+CALLS_MAX = 64
 
 #: A node without a leader then refuses calls and ends streams, instead of letting them wait.
 NEEDS_LEADER = {"Grpc-Metadata-Hasleader": "true"}
@@ -36,10 +38,11 @@ def header(name: str, value: str) -> dict[str, str]:
 
 class Transport:
     def __init__(self, settings: Settings, timeout: float, discover: bool) -> None:
-        if not timeout > 0:
-            raise ValueError("timeout must be more than 0 seconds")
+        if not isinstance(timeout, (int, float)) or not timeout > 0:
+            raise ValueError(f"timeout is {timeout!r}: give a number of seconds, more than 0")
         self.settings, self.timeout = settings, timeout
-        self._given = [Node(one, settings.tls, trusted=True) for one in settings.endpoints]
+        self._tls = settings.tls()
+        self._given = [Node(one, self._tls, trusted=True) for one in settings.endpoints]
         #: The node that is asked first comes first.
         self._nodes = list(self._given)
         self._cluster = 0
@@ -47,15 +50,26 @@ class Transport:
         #: None: not logged in. Empty: the cluster has no users.
         self._token: Optional[str] = None
         self._logging_in: Optional[tuple[asyncio.AbstractEventLoop, asyncio.Lock]] = None
+        self._places: Optional[tuple[asyncio.AbstractEventLoop, asyncio.Semaphore]] = None
+        #: When a call last got an answer or a refusal.
+        self._answered = 0.0
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """Another process gets the settings, and makes connections of its own."""
+        return Transport, (self.settings, self.timeout, self._members_due != math.inf)
 
     @property
     def endpoints(self) -> list[str]:
         """Those that are known to be the cluster's."""
         return [node.endpoint.url for node in self._nodes if node.trusted]
 
-    async def read(self, request: Request[R], timeout: Optional[float] = None) -> R:
+    async def read(self, request: Request[R]) -> R:
         """A call that does no harm if it happens twice."""
-        return await self.call(request, NEEDS_LEADER, repeat=True, timeout=timeout)
+        return await self.call(request, NEEDS_LEADER, repeat=True)
+
+    async def urgent(self, request: Request[R], timeout: Optional[float] = None) -> R:
+        """The same, ahead of the calls that wait for a place: a lease's time runs meanwhile."""
+        return await self._send(request, NEEDS_LEADER, True, timeout)
 
     async def write(self, request: Request[R], sequencer: str = "", waits: float = 0.0) -> R:
         """A call that must not happen twice. The server may take `waits` seconds on purpose."""
@@ -69,13 +83,33 @@ class Transport:
         repeat: bool,
         timeout: Optional[float] = None,
     ) -> R:
+        """Waits for a place among the calls, for as long as those before it get answers."""
+        loop, begun = asyncio.get_running_loop(), now()
+        if self._places is None or self._places[0] is not loop:
+            self._places = (loop, asyncio.Semaphore(CALLS_MAX))
+        async with self._places[1]:
+            if now() - max(begun, self._answered) > (timeout or self.timeout):
+                raise Unavailable(
+                    "the calls before this one got no answer, so it was not sent: "
+                    "`synod status` shows if the nodes run"
+                )
+            return await self._send(request, headers, repeat, timeout)
+
+    async def _send(
+        self, request: Request[R], headers: dict[str, str], repeat: bool, timeout: Optional[float]
+    ) -> R:
         async def whole(exchange: Exchange) -> R:
             answer = await self._ask(exchange, request, headers)
             if isinstance(request, Streaming):
                 await exchange.finish()
             return answer
 
-        exchange, answer = await self._in_turn(whole, repeat, timeout or self.timeout)
+        try:
+            exchange, answer = await self._in_turn(whole, repeat, timeout or self.timeout)
+        except (Busy, Lost, Refused):
+            self._answered = now()
+            raise
+        self._answered = now()
         exchange.close()
         await self._find_members(exchange.node)
         return answer
@@ -239,7 +273,7 @@ class Transport:
         listed = [one for url in urls if (one := _usable(url, asked.endpoint))]
         kept = [node for node in self._nodes if node in self._given or node.endpoint in listed]
         new = (one for one in dict.fromkeys(listed) if all(one != node.endpoint for node in kept))
-        self._nodes = kept + [Node(one, self.settings.tls, trusted=False) for one in new]
+        self._nodes = kept + [Node(one, self._tls, trusted=False) for one in new]
 
     def close(self) -> None:
         for node in self._nodes:

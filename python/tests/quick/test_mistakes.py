@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import pickle
 import socket
 import threading
+from typing import Any, Callable
 from unittest import mock
 
 import synod
+import synod.testing
 from synod import api
 
-from ..support import Case, free_address
+from ..support import PORTS, Case, free_address
 
 
 def http(status: str, body: bytes) -> bytes:
@@ -45,8 +48,12 @@ class Mistakes(Case):
 
     def test_wrong_settings_are_named(self) -> None:
         at = free_address()
+        pair: Any = ("localhost", 2379)
+        none: Any = None
         for make, advice in (
             (lambda: synod.Client("localhost"), "HOST:PORT"),
+            (lambda: synod.Client([pair]), "HOST:PORT"),
+            (lambda: synod.Client(at, timeout=none), "number of seconds"),
             (lambda: synod.Client([]), "no endpoint"),
             (lambda: synod.Client(at, user="ann"), "needs a password"),
             (lambda: synod.Client(at, key="ann.key"), "cert="),
@@ -58,6 +65,26 @@ class Mistakes(Case):
             with self.subTest(advice), self.assertRaisesRegex(ValueError, advice):
                 make()
 
+    def test_wrong_types_are_named(self) -> None:
+        client: Any = synod.Client(free_address())
+        mistakes: tuple[tuple[Callable[[], object], str], ...] = (
+            (lambda: client.lock(b"a"), r"lock's name is a str, not bytes: use \.decode"),
+            (lambda: client.election(b"a"), "election's name"),
+            (lambda: client.election("a").lead(7), "candidate's name is a str, not int"),
+            (lambda: client.service(b"a"), "service's name"),
+            (lambda: client.files.get(b"a"), "a path is a str"),
+            (lambda: client.put("a", "b", lease=client.lease()), "the `id`"),
+            (lambda: client.files.set("a", "b", session=client.session()), "the `id`"),
+            (lambda: client.txn(then=[synod.Put("a", "b", client.lease())]), "the `id`"),
+            (lambda: client.put("a", "b", holder=client.lease()), "holder is a lock"),
+            (lambda: client.txn([True]), "synod.value"),
+            (lambda: client.service("a").register(tags="blue"), "lists of names"),
+            (lambda: client.service("a").register(address=("a", 80)), "HOST:PORT"),
+        )
+        for call, advice in mistakes:
+            with self.subTest(advice), self.assertRaisesRegex(TypeError, advice):
+                call()
+
     def test_an_endpoint_where_nobody_listens_is_named(self) -> None:
         at = free_address()
         with mock.patch.dict(os.environ, SYNOD_ENDPOINTS=at):
@@ -67,10 +94,23 @@ class Mistakes(Case):
         with self.assertRaises(synod.Unavailable), client.watch("a"):
             self.fail("it watches nothing")
 
+    def test_calls_behind_unanswered_ones_give_up_unsent(self) -> None:
+        address = free_address()
+        self.keep(socket.create_server(("127.0.0.1", int(address.split(":")[1]))))
+        client = synod.aio.Client(address, timeout=0.2)
+
+        async def last_of_many() -> object:
+            puts = (client.put("a", "b") for _ in range(300))
+            return (await asyncio.gather(*puts, return_exceptions=True))[-1]
+
+        self.assertRegex(repr(asyncio.run(last_of_many())), "^Unavailable.*not sent")
+
     def test_other_servers_are_told_from_nodes(self) -> None:
         for answer, error, advice in (
             (b"SSH-2.0-x\r\n", synod.Unavailable, "no answer in HTTP"),
             (http("404 Not Found", b"<html>"), synod.Refused, "not a port for clients"),
+            (http("403 Forbidden", b"<?xml ?>"), synod.Refused, "not a port for clients"),
+            (http("405 Not Allowed", b"only GET"), synod.Refused, "not a port for clients"),
             (http("200 OK", b"hello"), synod.Refused, "hello"),
         ):
             with self.subTest(advice), self.assertRaisesRegex(error, advice):
@@ -113,3 +153,13 @@ class Mistakes(Case):
         self.assertEqual(shown, "AuthenticateRequest(name='ann', password=...)")
         error = pickle.loads(pickle.dumps(synod.Denied("no", 7)))
         self.assertEqual((type(error), str(error), error.code), (synod.Denied, "no", 7))
+
+    def test_a_cluster_for_tests_says_what_does_not_run(self) -> None:
+        cluster = synod.testing.Cluster(ports=PORTS)
+        with self.assertRaisesRegex(synod.Error, "`with` block"):
+            cluster.client()
+        with cluster:
+            cluster.kill(0)
+            for fault in (cluster.kill, cluster.pause, cluster.resume):
+                with self.assertRaisesRegex(synod.Error, "node 0 was killed"):
+                    fault(0)
