@@ -101,10 +101,18 @@ fn a_service_is_updated_under_load_and_loses_no_request() {
         let nodes = (0..6).map(|_| get());
         nodes.map(|said| said.rsplit_once(' ').unwrap_or_default().0.to_owned()).collect()
     };
-    let all = |version: &str| -> BTreeSet<String> {
-        (0..3).map(|node| format!("{version} n{node}")).collect()
+    let all_serve = |version: &str| {
+        let all: BTreeSet<String> = (0..3).map(|node| format!("{version} n{node}")).collect();
+        let mut last = BTreeSet::new();
+        until(&format!("{version} on each node"), || {
+            let before = std::mem::replace(&mut last, seen());
+            if before != last {
+                eprintln!("waiting for {version}: {last:?}");
+            }
+            last == all
+        });
     };
-    until("the first version", || seen() == all("v1"));
+    all_serve("v1");
 
     let (stop, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {
@@ -127,7 +135,7 @@ fn a_service_is_updated_under_load_and_loses_no_request() {
         assert_eq!(lost, Vec::<String>::new(), "of {}", answered.load(SeqCst));
         assert!(answered.load(SeqCst) > 200, "{answered:?}");
     });
-    until("the second version", || seen() == all("v2"));
+    all_serve("v2");
 
     // One that is killed runs again.
     let killed = get();
@@ -135,12 +143,12 @@ fn a_service_is_updated_under_load_and_loses_no_request() {
     let kill = std::process::Command::new("kill").args(["-KILL", &pid]).status();
     assert!(kill.is_ok_and(|status| status.success()), "{killed}");
     until("its end", || text(&run(&at, &["job", "status", "web"]).stdout).contains("by signal 9"));
-    until("all three", || seen() == all("v2"));
+    all_serve("v2");
 
     well(&run(&at, &["job", "revert", "web"]));
-    until("the first version again", || seen() == all("v1"));
+    all_serve("v1");
     well(&run(&at, &["job", "revert", "web"]));
-    until("and the second", || seen() == all("v2"));
+    all_serve("v2");
 
     assert_eq!(well(&run(&at, &["job", "scale", "web", "1"])), "web: 1 instance is well, at n0\n");
     let begun = get();
