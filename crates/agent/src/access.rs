@@ -144,9 +144,10 @@ pub fn access() -> &'static Access {
 /// Reads the command line, and keeps what it says about access for all that will ask a server.
 pub fn parse<C: CommandFactory + FromArgMatches>(
     words: impl IntoIterator<Item = OsString>,
+    with_tip: fn(clap::Error) -> clap::Error,
 ) -> Outcome<C> {
     let mut command = C::command();
-    let all = command.try_get_matches_from_mut(words).unwrap_or_else(|e| refuse(&e));
+    let all = command.try_get_matches_from_mut(words).unwrap_or_else(|e| refuse(&with_tip(e)));
     let (mut innermost, mut command) = (&all, &command);
     while let Some((name, inner)) = innermost.subcommand() {
         innermost = inner;

@@ -8,6 +8,7 @@ use super::watchdog::{Named, Watchdog};
 use crate::Outcome;
 use rustix::process::Signal;
 use std::io::ErrorKind;
+use std::io::IsTerminal;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
@@ -66,6 +67,10 @@ pub async fn run_until(
     }
     let Some((program, args)) = command.split_first() else {
         say::out(&holding.says);
+        // A person would wonder why it does not end.
+        if std::io::stderr().is_terminal() {
+            say::note("no command was given, so this is held until Ctrl-C");
+        }
         return Ok(tokio::select! {
             why = doubt => Ended::Lost(why),
             why = leave => Ended::Asked(why),

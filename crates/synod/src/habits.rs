@@ -1,14 +1,88 @@
-//! Other tools' words for a command. People type them first, so they work, too.
+//! What people type because other tools taught them. It works where it can mean only one thing, and
+//! else the refusal names the right words.
 
 use clap::Command;
+use clap::error::{ContextKind, ContextValue};
+use std::ffi::OsString;
 
 /// The words of a row mean the same.
 const SYNONYMS: [&[&str]; 4] =
     [&["list", "ls"], &["del", "delete", "remove", "rm"], &["put", "set"], &["get", "cat"]];
 
 /// Gives a command, and all below it, the other words of its row.
-pub fn add(command: Command) -> Command {
+pub fn add_synonyms(command: Command) -> Command {
     let name = command.get_name().to_owned();
     let row = SYNONYMS.into_iter().find(|row| row.contains(&name.as_str())).unwrap_or_default();
-    command.aliases(row.iter().copied().filter(|word| *word != name)).mut_subcommands(add)
+    command.aliases(row.iter().copied().filter(|word| *word != name)).mut_subcommands(add_synonyms)
+}
+
+/// Moves flags that stand before the command behind it, as in `synod --endpoints HOST get KEY`.
+pub fn flags_behind(mut words: Vec<OsString>, all: fn() -> Command) -> Vec<OsString> {
+    let is_flag = |word: &&str| {
+        word.starts_with('-') && !["-h", "--help", "-V", "--version", "--"].contains(word)
+    };
+    let mut begins = 1;
+    // All flags that commands have in common take a value.
+    while let Some(flag) = words.get(begins).and_then(|word| word.to_str()).filter(is_flag) {
+        begins +=
+            if flag.contains('=') || flag.len() > 2 && !flag.starts_with("--") { 1 } else { 2 };
+    }
+    if begins == 1 || begins >= words.len() {
+        return words;
+    }
+    let all = all();
+    let (mut command, mut ends) = (&all, begins);
+    while let Some(inner) = words.get(ends).and_then(|word| command.find_subcommand(word)) {
+        (command, ends) = (inner, ends + 1);
+    }
+    // Also behind a word that is no command, so that the refusal is about that.
+    words[1..ends.max(begins + 1)].rotate_left(begins - 1);
+    words
+}
+
+/// Words that are no command or flag here, and what to write instead.
+const TIPS: [(&[&str], &str); 11] = [
+    (&["kv"], "keys need no word before the command: `synod get`, `put`, `del` and `list`"),
+    (&["ps", "jobs", "pods"], "`synod job list` shows what runs"),
+    (
+        &["logs", "log"],
+        "`synod job logs NAME` shows what a job wrote; a node logs to standard error",
+    ),
+    (
+        &["run", "apply"],
+        "`synod job run` runs a program to its end, and `synod deploy` keeps one up",
+    ),
+    (
+        &["stop", "down"],
+        "Ctrl-C ends `synod up`, and `synod job stop NAME` ends a job or a service",
+    ),
+    (
+        &["scale", "restart"],
+        "`synod job scale` and `synod job restart` do that to what is deployed",
+    ),
+    (&["start", "agent", "serve"], "`synod up` starts a cluster here, and `synod server` one node"),
+    (
+        &["members", "nodes"],
+        "`synod member list` shows the members, and `synod job nodes` who runs jobs",
+    ),
+    (&["catalog", "services"], "`synod service list` shows services and their instances"),
+    (
+        &["locks"],
+        "`synod session list` shows who holds what, and `synod lock NAME --show` one lock",
+    ),
+    (&["-w", "--write-out"], "write `--output json`; its fields differ from etcdctl's"),
+];
+
+/// Puts such a tip in the place of guesses by spelling.
+pub fn with_tip(mut refusal: clap::Error) -> clap::Error {
+    let unknown = [ContextKind::InvalidSubcommand, ContextKind::InvalidArg];
+    let word = unknown.into_iter().find_map(|kind| refusal.get(kind)).map(ToString::to_string);
+    let is_meant =
+        |(words, _): &(&[&str], &str)| word.as_deref().is_some_and(|w| words.contains(&w));
+    if let Some((_, tip)) = TIPS.into_iter().find(is_meant) {
+        refusal.remove(ContextKind::SuggestedSubcommand);
+        refusal.remove(ContextKind::SuggestedArg);
+        refusal.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
+    refusal
 }

@@ -1,7 +1,7 @@
 //! The binary: its commands, its allocator, and how it starts. What a command does stands in the
 //! crates `server`, `cli`, `agent` and `bench`.
 
-mod synonyms;
+mod habits;
 
 /// The system's allocator spends a tenth of a loaded node's time; see
 /// `docs/decisions/0002-dependencies.md`.
@@ -48,7 +48,7 @@ use synod_server::{CertificateArgs, ClusterFileArgs, ProxyArgs, WorkerArgs, noti
 /// Coordination of distributed systems in one binary.
 #[derive(Parser)]
 #[command(name = "synod", version, max_term_width = 100, propagate_version = true)]
-#[command(mut_subcommands(synonyms::add))]
+#[command(mut_subcommands(habits::add_synonyms))]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -151,7 +151,8 @@ fn main() -> ExitCode {
     keep_freed_memory();
     #[cfg(target_os = "linux")]
     take_small_pages();
-    let command = match access::parse::<Cli>(hadoop::called_as(std::env::args_os())) {
+    let words = habits::flags_behind(hadoop::called_as(std::env::args_os()), Cli::command);
+    let command = match access::parse::<Cli>(words, habits::with_tip) {
         Ok(cli) => cli.command,
         Err(e) => {
             note(&e);

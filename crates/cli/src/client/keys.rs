@@ -31,8 +31,11 @@ pub struct GetArgs {
     /// Keys only
     #[arg(long)]
     keys_only: bool,
+    /// Values only
+    #[arg(long, conflicts_with = "keys_only")]
+    print_value_only: bool,
     /// Only how many
-    #[arg(long)]
+    #[arg(long, alias = "count-only")]
     count: bool,
     /// What the member has, without asking the others
     #[arg(long)]
@@ -66,7 +69,7 @@ impl GetArgs {
                 println!("{}", kv_json(kv));
             } else if self.keys_only {
                 println!("{}", show(&kv.key));
-            } else if self.prefix || self.end.is_some() {
+            } else if (self.prefix || self.end.is_some()) && !self.print_value_only {
                 println!("{}\t{}", show(&kv.key), show(&kv.value));
             } else {
                 println!("{}", show(&kv.value));
@@ -82,7 +85,7 @@ impl GetArgs {
 /// Arguments of `synod list`.
 #[derive(Args)]
 pub struct ListArgs {
-    /// Only keys that start with this [default: all keys]
+    /// Only keys that start with this [default: all but Synod's own, which start with synod/]
     prefix: Option<String>,
     /// At most so many (0: all)
     #[arg(long, default_value_t = 0)]
@@ -93,18 +96,31 @@ pub struct ListArgs {
 
 impl ListArgs {
     pub(crate) async fn run(self) -> Outcome {
-        let get = GetArgs {
-            key: self.prefix.unwrap_or_default(),
-            end: None,
-            prefix: true,
-            limit: self.limit,
-            rev: 0,
-            keys_only: true,
-            count: false,
-            serializable: false,
-            connect: self.connect,
+        let ranges = match &self.prefix {
+            Some(prefix) => vec![bounds(prefix, true, None)],
+            None => vec![bounds("\0", false, Some("synod/")), bounds("synod0", false, Some("\0"))],
         };
-        get.run().await
+        let mut client =
+            KvClient::new(self.connect.open().await?).max_decoding_message_size(usize::MAX);
+        let mut asked =
+            pb::RangeRequest { limit: self.limit, keys_only: true, ..Default::default() };
+        for (key, range_end) in ranges {
+            (asked.key, asked.range_end) = (key.into(), range_end.into());
+            let answer = self.connect.call(client.range(asked.clone())).await?;
+            for kv in &answer.kvs {
+                match self.connect.json() {
+                    true => println!("{}", kv_json(kv)),
+                    false => println!("{}", show(&kv.key)),
+                }
+            }
+            if self.limit > 0 {
+                asked.limit -= answer.kvs.len() as i64;
+                if asked.limit == 0 {
+                    break;
+                }
+            }
+        }
+        Ok(())
     }
 }
 
@@ -214,7 +230,7 @@ pub struct WatchArgs {
     #[arg(long)]
     prefix: bool,
     /// From this revision on (0: from now)
-    #[arg(long, default_value_t = 0)]
+    #[arg(long, alias = "rev", default_value_t = 0)]
     from: i64,
     /// Stop after so many events (0: never)
     #[arg(long, default_value_t = 0)]

@@ -4,6 +4,7 @@ use super::locks::bounded;
 use super::{Connect, show_in_line, table};
 use crate::Outcome;
 use clap::{Args, Subcommand, ValueEnum};
+use std::io::IsTerminal;
 use std::time::Duration;
 use synod_agent::check::CheckFlags;
 use synod_agent::reports::PhiFlags;
@@ -237,6 +238,9 @@ async fn list(connect: &Connect, client: &Client, name: Option<&str>) -> Outcome
         let role = if i.is_active() { "active" } else { "passive" };
         let (service, instance, address) = (service.clone(), instance.clone(), r.address.clone());
         rows.push([service, instance, address, role.to_owned(), in_words(&i)]);
+    }
+    if rows.is_empty() && !connect.json() && std::io::stdout().is_terminal() {
+        println!("no instance is registered");
     }
     table::print(["SERVICE", "INSTANCE", "ADDRESS", "ROLE", "HEALTH"], &rows);
     Ok(())

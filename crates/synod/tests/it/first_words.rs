@@ -33,7 +33,28 @@ fn words_of_other_tools_work() {
     }
     assert_eq!(says(at, "ls app/"), "app/a\napp/b\n");
     assert_eq!(says(at, "rm other"), "1 deleted\n");
-    assert_eq!(says(at, "list"), "app/a\napp/b\n");
+    says(at, "put synod/own 5");
+    says(at, "put zoo 6");
+    assert_eq!(says(at, "list"), "app/a\napp/b\nzoo\n");
+    assert_eq!(says(at, "list --limit 2"), "app/a\napp/b\n");
+    assert_eq!(says(at, "list synod/own"), "synod/own\n");
+
+    let before =
+        |words: &[&str]| output(program(), &[&["--endpoints", at.as_str()], words].concat());
+    assert_eq!(before(&["--timeout=20", "get", "app/a"]).1, "1\n");
+    assert_eq!(before(&["-ojson", "auth", "status"]).1, says(at, "auth status -o json"));
+    assert_eq!(says(at, "get app/ --prefix --print-value-only"), "1\n2\n");
+    assert_eq!(says(at, "get app/ --prefix --count-only"), "2\n");
+    assert!(says(at, "watch app/a --rev 1 --events 1").ends_with("put app/a\t1\n"));
+    for (line, tip) in [
+        ("kv get a", "`synod get`"),
+        ("stop", "`synod job stop NAME`"),
+        ("get a -w json", "`--output json`"),
+        ("--write-out=json member list", "`--output json`"),
+    ] {
+        let why = before(&line.split(' ').collect::<Vec<_>>()).2;
+        assert!(why.contains(tip) && why.matches("tip:").count() == 1, "{line}: {why}");
+    }
 
     assert!(refuses(at, "file put /shop/config x").contains("add --parents"));
     says(at, "file put /shop/config x --parents");
