@@ -13,6 +13,9 @@ import { charts } from "./graph.js";
 
 const ORDER = ["critical", "warning", "info"];
 const RULES_EVERY_MS = 10_000;
+const ALERTS_EVERY_MS = 3000;
+/** Rules that one line names. */
+const NAMED = 3;
 
 /** @param {Alert} alert */
 const rank = (alert) => {
@@ -53,6 +56,17 @@ async function alerts_at(at) {
   return [series.map(({ metric: { alertstate = "", __name__: _, ...labels } }) => ({ labels, annotations: {}, state: alertstate })), []];
 }
 
+/** The alerts that fire, in one line; empty if there are none. @param {import("./base.js").Place} place */
+export function firing_line({ at }) {
+  const { value, why } = aside(`alerts ${at}`, ALERTS_EVERY_MS, () => alerts_at(at));
+  if (why) return make("p", warn(`The alerts are not known: ${why}`));
+  const firing = (value?.[0] ?? []).filter(({ state }) => state === "firing").sort((a, b) => rank(a) - rank(b));
+  const names = [...new Set(firing.map(({ labels }) => labels["alertname"] ?? ""))];
+  const links = names.slice(0, NAMED).map((name) => link_to("alerts", name));
+  if (names.length > NAMED) links.push(link_to("alerts", "", "and others"));
+  return firing.length ? make("p", bad(`${counted(firing.length, "alert")} firing: `), listed(links)) : "";
+}
+
 /** This node's rules for alerts, each with its group and file. */
 function rules() {
   /** @type {() => Promise<{data: {groups: {name: string, file: string, rules: Rule[]}[]}}>} */
@@ -80,7 +94,7 @@ function rule_parts(place) {
 /** @type {import("./base.js").Page} */
 export const alerts = {
   title: "Alerts",
-  every_ms: 3000,
+  every_ms: ALERTS_EVERY_MS,
   past: true,
   async show(place) {
     const [found, missing] = await alerts_at(place.at);

@@ -1,6 +1,7 @@
 // @ts-check
 // Well or not, why, and what to do; and the last hour at one glance.
 
+import { firing_line } from "./alerts.js";
 import { address, brief, clock, counted, dated, duration, make, make_with, quiet, section, sentence, warn } from "./base.js";
 import { diagnosis, incident_item, past, story } from "./diagnosis.js";
 import { charts, drawn, lanes } from "./graph.js";
@@ -123,7 +124,7 @@ export const now = {
     ];
     const hour = [picture, charts(place, graphs_of("").slice(0, 4))];
     return [
-      make(incidents.length ? "section.verdict.ill" : "section.verdict", make("div", headline, quiet(more + count)), map(nodes, incidents)),
+      make(incidents.length ? "section.verdict.ill" : "section.verdict", make("div", headline, quiet(more + count), firing_line(place)), map(nodes, incidents)),
       ...(wrong.some(Boolean) ? [make("div.halves.own", make("div.stack", ...wrong), make("div.stack", ...hour))] : hour),
       section("Nodes", nodes_table(nodes)),
       make("div.halves", words, askers(nodes)),
