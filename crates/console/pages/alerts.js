@@ -53,6 +53,8 @@ async function alerts_at(at) {
   }
   /** @type {{metric: Record<string, string>}[]} */
   const series = (await ask(`/api/v1/query?query=ALERTS&time=${at / 1000}`)).data.result;
+  const is_known = series.length > 0 || (await ask(`/api/v1/query?query=count(up)&time=${at / 1000}`)).data.result.length > 0;
+  if (!is_known) return [[], ["This node has no series of that time."]];
   return [series.map(({ metric: { alertstate = "", __name__: _, ...labels } }) => ({ labels, annotations: {}, state: alertstate })), []];
 }
 
@@ -103,7 +105,7 @@ export const alerts = {
     const [shown, pages] = paged(place, all);
     const names = [...new Set(rules().map(({ name }) => name))].sort();
     return [
-      title(place.thing || "Alerts", all.length ? `${firing} firing, ${all.length - firing} pending` : good("None is pending or firing.")),
+      title(place.thing || "Alerts", all.length ? `${firing} firing, ${all.length - firing} pending` : missing.length ? "None is known." : good("None is pending or firing.")),
       ...missing.map((why) => make("p", warn(why))),
       all.length ? section("", make("ol.list.incidents", ...shown.map(item)), pages) : "",
       ...(place.thing ? rule_parts(place) : [section(`${counted(names.length, "rule")} of this node`, make("p.buttons", ...names.map((name) => link_to("alerts", name))))]),
