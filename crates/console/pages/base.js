@@ -134,14 +134,15 @@ export function address(page, thing = "", asked = {}) {
 }
 
 /**
- * A link to the page of one thing.
+ * A link to the page of one thing, at the same moment and with the same range unless `asked` has others.
  * @param {string} page
  * @param {string} thing
  * @param {string} text
  * @param {Record<string, string>} asked
  */
 export function link_to(page, thing, text = brief(thing), asked = {}) {
-  return make_with("a", { href: address(page, thing, asked) }, text);
+  const here = new URLSearchParams(location.hash.replace(/^[^?]*/, ""));
+  return make_with("a", { href: address(page, thing, { at: here.get("at") ?? "", range: here.get("range") ?? "", ...asked }) }, text);
 }
 
 /** Parts with commas between them; empty if there are none. @param {Part[]} parts */
