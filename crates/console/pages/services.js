@@ -54,8 +54,22 @@ function state(all) {
 /** @param {(string | undefined)[]} all */
 const each_once = (all) => [...new Set(all.flatMap((one) => (one ? [one] : [])))].sort();
 
-/** @param {string[]} names */
-const links = (names) => listed([...names.slice(0, SHOWN).map((name) => link_to("services", name)), ...(names.length > SHOWN ? [`${names.length - SHOWN} more`] : [])]);
+/**
+ * @param {string[]} names
+ * @param {(name: string) => import("./base.js").Part} link
+ */
+const links = (names, link = (name) => link_to("services", name)) =>
+  listed([...names.slice(0, SHOWN).map(link), ...(names.length > SHOWN ? [`${names.length - SHOWN} more`] : [])]);
+
+/**
+ * A link to a service, with its state if it is in trouble.
+ * @param {string} name
+ * @param {Instance[] | undefined} all of all services, once they are known
+ */
+function link_with_trouble(name, all) {
+  const its = all?.filter(({ service }) => service === name);
+  return its?.some(fails) ? make("span", link_to("services", name), " (", state(its), ")") : link_to("services", name);
+}
 
 /**
  * How the checks of a service's instances went, as this node saw it.
@@ -114,7 +128,7 @@ async function one_service(place) {
   const about = facts([
     ["Mode", !all.length ? "" : all[0]?.mode === "ACTIVE_ACTIVE" ? "all healthy instances are active" : "one instance is active"],
     ["Releases", each_once(all.map(({ version }) => version)).join(", ")],
-    ["Needs", links(each_once(all.flatMap(({ needs = [] }) => needs))) || "no other service"],
+    ["Needs", links(each_once(all.flatMap(({ needs = [] }) => needs)), (other) => link_with_trouble(other, others.value)) || "no other service"],
     ["Needed by", others.value ? links(needed) || "no other service" : (others.why ?? "…")],
     ["Deployed as", job?.jobs.some((/** @type {{job: string}} */ one) => one.job === name) ? link_to("jobs", name, "a job, with its logs") : ""],
   ]);
