@@ -157,12 +157,16 @@ export const services = {
     /** @type {Map<string, Instance[]>} */
     const by_name = new Map();
     for (const one of await instances_of("")) by_name.set(one.service, [...(by_name.get(one.service) ?? []), one]);
-    const all = [...by_name].map(([name, its]) => ({ name, its, ill: its.filter(fails).length / its.length }));
+    // The registry does not know a service whose instances cannot start.
+    const down = past(place).incidents.filter(({ cause, node, until_ms }) => cause === "service down" && !until_ms && !by_name.has(node));
+    for (const { node } of down) by_name.set(node, []);
+    const all = [...by_name].map(([name, its]) => ({ name, its, ill: its.length ? its.filter(fails).length / its.length : 1 }));
     const fit = all.filter(({ name, ill }) => name.includes(place.asked.get("find") ?? "") && (ill || !place.asked.get("only")));
     const [shown, pages] = paged(place, fit.sort((a, b) => b.ill - a.ill));
     const rows = shown.map(({ name, its }) => {
       const [sick, releases] = [its.find(fails), each_once(its.map(({ version }) => version))];
-      return [link_to("services", name), state(its), releases.join(", "), links(each_once(its.flatMap(({ needs = [] }) => needs))), sick?.silent || sick?.why || ""];
+      const why = sick?.silent || sick?.why || down.find(({ node }) => node === name)?.evidence[0] || "";
+      return [link_to("services", name), state(its), releases.join(", "), links(each_once(its.flatMap(({ needs = [] }) => needs))), why];
     });
     const ill = all.filter((one) => one.ill).length;
     return [
