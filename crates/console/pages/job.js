@@ -29,7 +29,8 @@ export function state_of(word) {
 
 /** @param {{command: string[], image?: {name: string}}} job */
 function program(job) {
-  return make("code", [job.image?.name ?? "", ...job.command].filter(Boolean).join(" "));
+  const quoted = (/** @type {string} */ word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
+  return make("code", [job.image?.name ?? "", ...job.command.map(quoted)].filter(Boolean).join(" "));
 }
 
 /** @param {Task} task */
