@@ -97,11 +97,13 @@ export async function one_job(place) {
   const ended = latest.map(({ at_ms, number, node, words }) => [clock(at_ms), String(number), link_to("nodes", node), words]);
   const past = (found.rollout?.past ?? []).map(({ number, job }) => [String(number), program(job)]);
   const goes_on = ["runs", "waits"].includes(found.state);
+  const unwell = found.state === "runs" ? found.tasks.filter((task) => task.unwell).length : 0;
+  const state = unwell ? (unwell < found.tasks.length ? warn : bad)(`runs, ${unwell} of ${found.tasks.length} not well`) : state_of(found.state);
   const before = stays
     ? story_of(place, ["deployment"], ({ cause, node }) => OF_SERVICES.includes(cause) && node === name)
     : "";
   return [
-    title(name, state_of(found.state), stays ? (goes_on ? button("restart", name) : "") : button("rerun", name), goes_on ? button("stop", name) : ""),
+    title(name, state, stays ? (goes_on ? button("restart", name) : "") : button("rerun", name), goes_on ? button("stop", name) : ""),
     found.why && section("Why it waits", make("pre", found.why)),
     before ? make("div.halves", section("", about(found)), before) : section("", about(found)),
     section(stays ? "Instances" : "Tasks", table(["Number", "State", "Health", "Last words"], rows, "It has no tasks."), pages),
