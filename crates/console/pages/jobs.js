@@ -44,6 +44,19 @@ function machines({ nodes, drained }) {
   return section("Machines", make("div.scrolls", table(["Node", "Cores free", "GiB free", "GPUs free", ""], rows, "No node takes jobs.")));
 }
 
+/**
+ * A report has only the latest jobs, and what runs is often the oldest.
+ * @param {Report} report
+ * @param {string} find
+ */
+async function running_first({ jobs: latest, states }, find) {
+  /** @type {Job[]} */
+  let running = latest.filter(({ state }) => state === "runs");
+  if (running.length < (states["runs"] ?? 0)) running = (await ask(`/synod/jobs?${new URLSearchParams({ find, state: "runs" })}`)).jobs;
+  const names = new Set(running.map(({ job }) => job));
+  return [...running, ...latest.filter(({ job }) => !names.has(job))];
+}
+
 /** @type {import("./base.js").Page} */
 export const jobs = {
   title: "Jobs",
@@ -55,9 +68,9 @@ export const jobs = {
     const found = await ask(`/synod/jobs?${new URLSearchParams({ find, state })}`);
     const total = Object.values(found.states).reduce((sum, count) => sum + count, 0);
     const states = Object.entries(found.states).map(([word, count]) => /** @type {[string, string]} */ ([word, `${word} ${count}`]));
-    const [shown, pages] = paged(place, found.jobs);
+    const [shown, pages] = paged(place, state ? found.jobs : await running_first(found, find));
     const fit = state ? (found.states[state] ?? 0) : total;
-    const cut = fit > found.jobs.length ? quiet(`These are the latest of ${fit.toLocaleString()}. The search finds the others.`) : "";
+    const cut = fit > found.jobs.length ? quiet(`These are ${state ? "" : "those that run and "}the latest of ${fit.toLocaleString()}. The search finds the others.`) : "";
     const queues = found.queues.map(({ queue, share }) => [queue, `${(share * 100).toFixed(1)} %`]);
     const heads = ["Job", "State", "Tasks", "Queue", "Submitted", "Why it waits"];
     return [
