@@ -1,7 +1,7 @@
 // @ts-check
 // Who is there, which locks and keys hang on each session; and one lock with its queue.
 
-import { ask, base64_of, text_of } from "./ask.js";
+import { aside, ask, base64_of, text_of } from "./ask.js";
 import { clock, counted, duration, good, link_to, listed, make, paged, search, section, table, title, warn } from "./base.js";
 import { lanes } from "./graph.js";
 
@@ -12,8 +12,11 @@ import { lanes } from "./graph.js";
  */
 
 const SESSIONS_MAX = 2000;
-/** Of a session's keys, and of a lock's parties in its picture. */
+const EVERY_MS = 5000;
+/** Of the locks that are waited for, and of a lock's parties in its picture. */
 const SHOWN = 12;
+/** Of a session's locks and keys, unless a search has left only this session. */
+const IN_A_ROW = 3;
 
 /** @param {string | undefined} id */
 const hex = (id) => BigInt(id ?? 0).toString(16);
@@ -55,10 +58,31 @@ async function one_lock(place) {
   ];
 }
 
+/**
+ * The locks with the longest queues. A session's keys do not tell whether it holds or waits, so each lock is asked.
+ * @param {string[]} places a lock's name for each session that holds it or waits for it
+ */
+function contended(places) {
+  /** @type {Map<string, number>} */
+  const counts = new Map();
+  for (const name of places) counts.set(name, (counts.get(name) ?? 0) + 1);
+  const longest = [...counts].filter(([name, count]) => count > 1 && !name.startsWith("synod/")).sort((a, b) => b[1] - a[1]);
+  const rows = longest.slice(0, SHOWN).map(([name]) => {
+    /** @type {{value?: {holders?: Party[], waiters?: Party[]}, why?: string}} */
+    const { value, why } = aside(`lock ${name}`, EVERY_MS, () => ask("/synod/v1/lock/describe", { name: base64_of(name) }));
+    if (!value) return [link_to("sessions", name), why ?? "…"];
+    const { holders = [], waiters = [] } = value;
+    const [first] = holders;
+    const who = holders.length > 1 ? counted(holders.length, "holder") : first ? first.owner || hex(first.session) : "nobody";
+    return [link_to("sessions", name), who, first?.held_ms ? duration(Date.now() - Number(first.held_ms)) : "", String(waiters.length)];
+  });
+  return rows.length ? section("The longest queues", table(["Lock", "Held by", "For", "Waiting"], rows, "")) : "";
+}
+
 /** @type {import("./base.js").Page} */
 export const sessions = {
   title: "Locks",
-  every_ms: 5000,
+  every_ms: EVERY_MS,
   async show(place) {
     if (place.thing) return one_lock(place);
     /** @type {{sessions?: Session[], more?: boolean}} */
@@ -67,8 +91,9 @@ export const sessions = {
     const all = found.map((session) => ({ ...session, ...held(session) }));
     const fit = all.filter(({ name = "", session, locks, others }) => [name, hex(session), ...locks, ...others].some((text) => text.includes(find)));
     const [shown, pages] = paged(place, fit.sort((a, b) => b.locks.length - a.locks.length));
+    const most = fit.length > 1 ? IN_A_ROW : SHOWN;
     const some = (/** @type {string} */ page, /** @type {string[]} */ names) =>
-      listed([...names.slice(0, SHOWN).map((name) => link_to(page, name)), ...(names.length > SHOWN ? [`${names.length - SHOWN} more`] : [])]);
+      listed([...names.slice(0, most).map((name) => link_to(page, name)), ...(names.length > most ? [`${names.length - most} more`] : [])]);
     const rows = shown.map((one) => [
       one.name || "(no name)",
       some("sessions", one.locks),
@@ -81,6 +106,7 @@ export const sessions = {
     return [
       title("Sessions and locks", `${more ? "The first " : ""}${counted(all.length, "session")}, ${counted(locks, "lock")}`),
       search(place, "Holder, session, lock or key"),
+      contended(fit.flatMap((one) => one.locks)),
       section("", table(["Holder", "Holds or waits for", "Other keys", "Since", "Time left", "Session"], rows, "No session fits."), pages),
     ];
   },
