@@ -161,7 +161,7 @@ export const services = {
     const down = past(place).incidents.filter(({ cause, node, until_ms }) => cause === "service down" && !until_ms && !by_name.has(node));
     for (const { node } of down) by_name.set(node, []);
     const all = [...by_name].map(([name, its]) => ({ name, its, ill: its.length ? its.filter(fails).length / its.length : 1 }));
-    const fit = all.filter(({ name, ill }) => name.includes(place.asked.get("find") ?? "") && (ill || !place.asked.get("only")));
+    const fit = all.filter(({ name, ill }) => name.toLowerCase().includes((place.asked.get("find") ?? "").toLowerCase()) && (ill || !place.asked.get("only")));
     const [shown, pages] = paged(place, fit.sort((a, b) => b.ill - a.ill));
     const rows = shown.map(({ name, its }) => {
       const [sick, releases] = [its.find(fails), each_once(its.map(({ version }) => version))];
