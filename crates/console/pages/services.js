@@ -158,7 +158,7 @@ export const services = {
     const by_name = new Map();
     for (const one of await instances_of("")) by_name.set(one.service, [...(by_name.get(one.service) ?? []), one]);
     // The registry does not know a service whose instances cannot start.
-    const down = past(place).incidents.filter(({ cause, node, until_ms }) => cause === "service down" && !until_ms && !by_name.has(node));
+    const down = past({ ...place, at: null }).incidents.filter(({ cause, node, until_ms }) => cause === "service down" && !until_ms && !by_name.has(node));
     for (const { node } of down) by_name.set(node, []);
     const all = [...by_name].map(([name, its]) => ({ name, its, ill: its.length ? its.filter(fails).length / its.length : 1 }));
     const fit = all.filter(({ name, ill }) => name.toLowerCase().includes((place.asked.get("find") ?? "").toLowerCase()) && (ill || !place.asked.get("only")));
