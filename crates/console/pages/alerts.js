@@ -13,6 +13,9 @@ import { charts } from "./graph.js";
 
 const ORDER = ["critical", "warning", "info"];
 const RULES_EVERY_MS = 10_000;
+const ALERTS_EVERY_MS = 3000;
+/** Rules that one line names. */
+const NAMED = 3;
 
 /** @param {Alert} alert */
 const rank = (alert) => {
@@ -50,7 +53,20 @@ async function alerts_at(at) {
   }
   /** @type {{metric: Record<string, string>}[]} */
   const series = (await ask(`/api/v1/query?query=ALERTS&time=${at / 1000}`)).data.result;
+  const is_known = series.length > 0 || (await ask(`/api/v1/query?query=count(up)&time=${at / 1000}`)).data.result.length > 0;
+  if (!is_known) return [[], ["This node has no series of that time."]];
   return [series.map(({ metric: { alertstate = "", __name__: _, ...labels } }) => ({ labels, annotations: {}, state: alertstate })), []];
+}
+
+/** The alerts that fire, in one line; empty if there are none. @param {import("./base.js").Place} place */
+export function firing_line({ at }) {
+  const { value, why } = aside(`alerts ${at}`, ALERTS_EVERY_MS, () => alerts_at(at));
+  if (why) return make("p", warn(`The alerts are not known: ${why}`));
+  const firing = (value?.[0] ?? []).filter(({ state }) => state === "firing").sort((a, b) => rank(a) - rank(b));
+  const names = [...new Set(firing.map(({ labels }) => labels["alertname"] ?? ""))];
+  const links = names.slice(0, NAMED).map((name) => link_to("alerts", name));
+  if (names.length > NAMED) links.push(link_to("alerts", "", "and others"));
+  return firing.length ? make("p", bad(`${counted(firing.length, "alert")} firing: `), listed(links)) : "";
 }
 
 /** This node's rules for alerts, each with its group and file. */
@@ -80,7 +96,7 @@ function rule_parts(place) {
 /** @type {import("./base.js").Page} */
 export const alerts = {
   title: "Alerts",
-  every_ms: 3000,
+  every_ms: ALERTS_EVERY_MS,
   past: true,
   async show(place) {
     const [found, missing] = await alerts_at(place.at);
@@ -89,7 +105,7 @@ export const alerts = {
     const [shown, pages] = paged(place, all);
     const names = [...new Set(rules().map(({ name }) => name))].sort();
     return [
-      title(place.thing || "Alerts", all.length ? `${firing} firing, ${all.length - firing} pending` : good("None is pending or firing.")),
+      title(place.thing || "Alerts", all.length ? `${firing} firing, ${all.length - firing} pending` : missing.length ? "None is known." : good("None is pending or firing.")),
       ...missing.map((why) => make("p", warn(why))),
       all.length ? section("", make("ol.list.incidents", ...shown.map(item)), pages) : "",
       ...(place.thing ? rule_parts(place) : [section(`${counted(names.length, "rule")} of this node`, make("p.buttons", ...names.map((name) => link_to("alerts", name))))]),
