@@ -451,7 +451,8 @@ groups:
             Whichever node takes jobs places them, too. If there is one, its log says why it cannot; if
             there is none, start `synod worker`, or nodes with `--jobs`.
       - alert: SynodJobHopeless
-        expr: synod_job_hopeless_tasks > 0
+        # Only the leader shows these metrics, and the alert must outlast a change of leader.
+        expr: max by (cluster, job) (last_over_time(synod_job_hopeless_tasks[2m])) > 0
         for: 10m
         labels: {severity: info}
         annotations:
@@ -461,8 +462,8 @@ groups:
             a node that has it.
       - alert: SynodServiceShort
         expr: >-
-          synod_service_instances{state="wanted"}
-          > ignoring (state) synod_service_instances{state="well"}
+          max by (cluster, job, service) (last_over_time(synod_service_instances{state="wanted"}[2m])
+          > ignoring (state) last_over_time(synod_service_instances{state="well"}[2m]))
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -433,6 +433,28 @@ tests:
           - {labels: '{alertname="SynodJobHopeless"}', value: 1}
           - {labels: '{alertname="SynodServiceShort"}', value: 1}
 
+  - name: what is wrong with jobs stays so when another node leads
+    interval: 15s
+    input_series:
+      - series: 'synod_job_hopeless_tasks{job="synod-etcd",cluster="c",node="a"}'
+        values: '2x43 stale'
+      - series: 'synod_job_hopeless_tasks{job="synod-etcd",cluster="c",node="b"}'
+        values: '_x46 2x20'
+      - series: 'synod_service_instances{job="synod-etcd",cluster="c",node="a",service="web",state="wanted"}'
+        values: '3x43 stale'
+      - series: 'synod_service_instances{job="synod-etcd",cluster="c",node="a",service="web",state="well"}'
+        values: '2x43 stale'
+      - series: 'synod_service_instances{job="synod-etcd",cluster="c",node="b",service="web",state="wanted"}'
+        values: '_x46 3x20'
+      - series: 'synod_service_instances{job="synod-etcd",cluster="c",node="b",service="web",state="well"}'
+        values: '_x46 2x20'
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 14m
+        exp_samples:
+          - {labels: '{alertname="SynodJobHopeless"}', value: 1}
+          - {labels: '{alertname="SynodServiceShort"}', value: 1}
+
   - name: ZooKeeper's clients get no sessions at one node, and lose theirs at another
     interval: 15s
     input_series:
