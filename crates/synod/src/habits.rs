@@ -16,8 +16,29 @@ pub fn add_synonyms(command: Command) -> Command {
     command.aliases(row.iter().copied().filter(|word| *word != name)).mut_subcommands(add_synonyms)
 }
 
+/// The command line as the commands take it.
+pub fn usual(words: Vec<OsString>, all: fn() -> Command) -> Vec<OsString> {
+    program_named(flags_behind(words, all), all)
+}
+
+/// Commands that take a job's file, or a program behind `--command`.
+const WITH_PROGRAM: [&[&str]; 3] = [&["job", "run"], &["job", "plan"], &["deploy"]];
+
+/// Takes `--` for `--command`, unless what follows it is the file.
+fn program_named(mut words: Vec<OsString>, all: fn() -> Command) -> Vec<OsString> {
+    let is_it = |names: &&[&str]| words.iter().skip(1).take(names.len()).eq(names.iter());
+    if WITH_PROGRAM.iter().any(is_it)
+        && let Some(at) = words.iter().position(|word| word == "--" || word == "--command")
+        && words[at] == "--"
+        && all().try_get_matches_from(&words).is_err()
+    {
+        words[at] = "--command".into();
+    }
+    words
+}
+
 /// Moves flags that stand before the command behind it, as in `synod --endpoints HOST get KEY`.
-pub fn flags_behind(mut words: Vec<OsString>, all: fn() -> Command) -> Vec<OsString> {
+fn flags_behind(mut words: Vec<OsString>, all: fn() -> Command) -> Vec<OsString> {
     let is_flag = |word: &&str| {
         word.starts_with('-') && !["-h", "--help", "-V", "--version", "--"].contains(word)
     };
@@ -79,7 +100,14 @@ pub fn with_tip(mut refusal: clap::Error) -> clap::Error {
     let word = unknown.into_iter().find_map(|kind| refusal.get(kind)).map(ToString::to_string);
     let is_meant =
         |(words, _): &(&[&str], &str)| word.as_deref().is_some_and(|w| words.contains(&w));
-    if let Some((_, tip)) = TIPS.into_iter().find(is_meant) {
+    let usage = refusal.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
+    let is_program = word.as_deref().is_some_and(|word| !word.starts_with('-'))
+        && WITH_PROGRAM.iter().any(|names| usage.contains(&format!(" {} ", names.join(" "))));
+    let tip = match is_program {
+        true => Some("a program and its arguments come last, behind --command"),
+        false => TIPS.into_iter().find(is_meant).map(|(_, tip)| tip),
+    };
+    if let Some(tip) = tip {
         refusal.remove(ContextKind::SuggestedSubcommand);
         refusal.remove(ContextKind::SuggestedArg);
         refusal.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));

@@ -151,7 +151,7 @@ fn main() -> ExitCode {
     keep_freed_memory();
     #[cfg(target_os = "linux")]
     take_small_pages();
-    let words = habits::flags_behind(hadoop::called_as(std::env::args_os()), Cli::command);
+    let words = habits::usual(hadoop::called_as(std::env::args_os()), Cli::command);
     let command = match access::parse::<Cli>(words, habits::with_tip) {
         Ok(cli) => cli.command,
         Err(e) => {

@@ -46,8 +46,13 @@ fn words_of_other_tools_work() {
     assert_eq!(says(at, "get app/ --prefix --print-value-only"), "1\n2\n");
     assert_eq!(says(at, "get app/ --prefix --count-only"), "2\n");
     assert!(says(at, "watch app/a --rev 1 --events 1").ends_with("put app/a\t1\n"));
+    assert_eq!(
+        before(&["job", "run", "--name", "nap", "--detach", "--anyway", "--", "sleep", "5"]).1,
+        "nap\n"
+    );
     for (line, tip) in [
         ("kv get a", "`synod get`"),
+        ("job run sleep 5", "behind --command"),
         ("stop", "`synod job stop NAME`"),
         ("get a -w json", "`--output json`"),
         ("--write-out=json member list", "`--output json`"),
