@@ -2,13 +2,16 @@
 // The keyspace in pages: what begins with some words, and one key with its earlier values.
 
 import { ask, base64_of, bytes_of, keys_below, text_of } from "./ask.js";
-import { A_PAGE, counted, facts, link_to, make, search, section, size, table, title } from "./base.js";
+import { A_PAGE, counted, facts, link_to, listed, make, search, section, size, table, title } from "./base.js";
 
 /** @typedef {import("./ask.js").Pair} Pair */
 
 const EARLIER_MAX = 10;
 /** Characters of an earlier value that are shown. */
 const EARLIER_CHARS = 300;
+const PREFIXES_MAX = 30;
+/** Each prefix takes a request that counts all keys behind it, so they are not looked for among more keys. */
+const PREFIXES_AMONG = 100_000;
 
 /**
  * The link to the next keys, if there are more.
@@ -57,15 +60,37 @@ async function one_key({ thing, asked }) {
   ];
 }
 
+/**
+ * The longer prefixes that end with a slash, with how many keys each has.
+ * @param {string} prefix
+ * @param {import("./ask.js").Found} page the first one
+ */
+async function prefixes(prefix, page) {
+  const skipped = atob(base64_of(prefix)).length;
+  const all = [];
+  while (page.kvs?.length && all.length < PREFIXES_MAX) {
+    const names = page.kvs.map(({ key }) => atob(key));
+    const at = names.findIndex((name) => name.includes("/", skipped));
+    const first = names[at];
+    if (first === undefined) break;
+    const longer = first.slice(0, first.indexOf("/", skipped) + 1);
+    const behind = await keys_below(prefix, btoa(`${longer}\xff`), { limit: A_PAGE, keys_only: true });
+    const [find, count] = [text_of(btoa(longer)), Number(page.count) - at - Number(behind.count ?? 0)];
+    all.push(make("span", link_to("keys", "", find, { find }), ` (${count.toLocaleString()})`));
+    page = behind;
+  }
+  return all.length ? section("Prefixes", make("p", listed([...all, ...(page.kvs?.length ? ["and other keys"] : [])]))) : "";
+}
+
 /** @type {import("./base.js").Page} */
 export const keys = {
   title: "Keys",
   every_ms: 0,
   async show(place) {
     if (place.thing) return one_key(place);
-    const from = place.asked.get("from");
+    const [find, from] = [place.asked.get("find") ?? "", place.asked.get("from")];
     // Whoever may read only some keys needs the field to get to them.
-    const found = await keys_below(place.asked.get("find") ?? "", from, { limit: A_PAGE, keys_only: true }).catch((/** @type {Error} */ error) => error);
+    const found = await keys_below(find, from, { limit: A_PAGE, keys_only: true }).catch((/** @type {Error} */ error) => error);
     const field = search(place, "What the keys begin with");
     if (found instanceof Error) return [title("Keys", found.message), field];
     const rows = (found.kvs ?? []).map(({ key, version = "", mod_revision = "" }) => {
@@ -75,6 +100,7 @@ export const keys = {
     return [
       title("Keys", counted(Number(found.count ?? 0), "key") + (from ? " from here on" : "")),
       field,
+      found.more && !from && Number(found.count) <= PREFIXES_AMONG ? await prefixes(find, found) : "",
       section("", table(["Key", "Version", "Revision"], rows, "No key begins so."), next_keys(place, found)),
     ];
   },

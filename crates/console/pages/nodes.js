@@ -16,7 +16,7 @@ const ASIDE_EVERY_MS = 3000;
 const EVENTS_SHOWN = 100;
 const ASKERS_SHOWN = 8;
 /** What the members ask each other for, and this page. */
-const OWN_CALLS = /^\/(metrics|api\/v1\/read|synod\/(signals|diagnosis|changes|incidents|events|log|node\/.*))$/;
+const OWN_CALLS = /^\/(metrics|api\/v1\/read|synod\/(signals|diagnosis|changes|incidents|events|leadership|log|node\/.*))$/;
 
 /**
  * The graphs of nodes, the most telling first.
