@@ -21,8 +21,13 @@ import { charts } from "./graph.js";
 const LINES_MAX = 10;
 const LOGS_EVERY_MS = 2000;
 
-/** @param {string} word */
-export function state_of(word) {
+/**
+ * @param {string} word
+ * @param {number} unwell tasks whose checks fail
+ * @param {number} all
+ */
+export function state_of(word, unwell, all) {
+  if (word === "runs" && unwell) return (unwell < all ? warn : bad)(`runs, ${unwell} of ${all} not well`);
   if (word === "failed") return bad(word);
   return word === "runs" ? good(word) : word === "waits" ? warn(word) : word;
 }
@@ -97,8 +102,7 @@ export async function one_job(place) {
   const ended = latest.map(({ at_ms, number, node, words }) => [clock(at_ms), String(number), link_to("nodes", node), words]);
   const past = (found.rollout?.past ?? []).map(({ number, job }) => [String(number), program(job)]);
   const goes_on = ["runs", "waits"].includes(found.state);
-  const unwell = found.state === "runs" ? found.tasks.filter((task) => task.unwell).length : 0;
-  const state = unwell ? (unwell < found.tasks.length ? warn : bad)(`runs, ${unwell} of ${found.tasks.length} not well`) : state_of(found.state);
+  const state = state_of(found.state, found.tasks.filter((task) => task.unwell).length, found.tasks.length);
   const before = stays
     ? story_of(place, ["deployment"], ({ cause, node }) => OF_SERVICES.includes(cause) && node === name)
     : "";

@@ -10,7 +10,7 @@ import { one_job, state_of } from "./job.js";
 /**
  * @typedef {{cores: number, memory: number, gpus: number}} Amounts
  * @typedef {{job: string, state: string, queue: string, submitted_ms: number, waiting: number,
- *   running: number, done: number, failed: number, why: string}} Job
+ *   running: number, unwell?: number, done: number, failed: number, why: string}} Job
  * @typedef {{nodes: {node: string, whole: Amounts, free: Amounts}[], queues: {queue: string, share: number}[],
  *   jobs: Job[], states: Record<string, number>, drained: string[]}} Report
  */
@@ -26,10 +26,10 @@ function part(free, whole) {
 }
 
 /** @param {Job} job */
-function row({ job, state, queue, submitted_ms, waiting, running, done, failed, why }) {
+function row({ job, state, queue, submitted_ms, waiting, running, unwell = 0, done, failed, why }) {
   const counts = Object.entries({ waiting, running, done, failed }).filter(([, count]) => count);
   const tasks = counts.map(([word, count]) => `${count} ${word}`).join(", ");
-  return [link_to("jobs", job), state_of(state), tasks, queue, clock(submitted_ms), why.split("\n")[0] ?? ""];
+  return [link_to("jobs", job), state_of(state, unwell, running), tasks, queue, clock(submitted_ms), why.split("\n")[0] ?? ""];
 }
 
 /** @param {Report} report */

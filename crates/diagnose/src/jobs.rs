@@ -104,6 +104,11 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let Some(jobs) = jobs(nodes).filter(|jobs| jobs.nodes > 0 && jobs.placed) else {
         return Vec::new();
     };
+    let are_more = jobs.hopeless.len() > 1 && jobs.hopeless_tasks > jobs.hopeless.len() as u64;
+    let all = are_more.then(|| Warning {
+        what: format!("{} for what no node has", tasks(jobs.hopeless_tasks)),
+        remedy: "`synod job list` shows all their jobs".into(),
+    });
     let hopeless = jobs.hopeless.iter().map(|(job, lack)| Warning {
         what: format!("No node could ever run job {job}: {lack}"),
         remedy: format!("ask for less, or start a node that has it: `synod explain job {job}`"),
@@ -117,7 +122,7 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
         what: format!("Service {job} has an instance that is not well: {how}"),
         remedy: format!("`synod job status {job}` shows its last words"),
     });
-    hopeless.chain(long).chain(crashing).collect()
+    all.into_iter().chain(hopeless).chain(long).chain(crashing).collect()
 }
 
 #[cfg(test)]

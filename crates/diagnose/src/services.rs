@@ -102,18 +102,22 @@ fn harm_with(victims: &[&str]) -> String {
     }
 }
 
-/// What is wrong with them now.
+/// What is wrong with them now, first what makes most others fail.
 pub(crate) fn incidents(all: &[Service]) -> Vec<Incident> {
     let needs = Needs::among(all);
-    let mut found: Vec<Incident> = needs.gone().map(|(name, by)| gone_one(name, &by)).collect();
+    let mut found: Vec<_> =
+        needs.gone().map(|(name, by)| (by.len(), gone_one(name, &by))).collect();
     for service in all.iter().filter(|service| needs.is_cause(service)) {
-        found.extend(match service.is_down() {
+        let victims = needs.victims(&service.name);
+        let incident = match service.is_down() {
             true if !service.flapping.is_empty() => Some(flaps(service)),
-            true => Some(down(service, &needs.victims(&service.name))),
+            true => Some(down(service, &victims)),
             false => bad_release(service),
-        });
+        };
+        found.extend(incident.map(|incident| (victims.len(), incident)));
     }
-    found
+    found.sort_by_key(|(victims, _)| std::cmp::Reverse(*victims));
+    found.into_iter().map(|(_, incident)| incident).collect()
 }
 
 fn incident(cause: &'static str, service: &str, what: String, harm: String) -> Incident {
@@ -264,9 +268,9 @@ mod tests {
     fn of_hundreds_that_suffer_a_few_are_named() {
         let mut all: Vec<_> =
             (0..500).map(|i| service(&format!("s{i:03}"), 1, 0, &["db"])).collect();
-        all.push(service("db", 1, 0, &[]));
+        all.extend([service("alone", 1, 0, &[]), service("db", 1, 0, &[])]);
         let found = incidents(&all);
-        assert_eq!(found.len(), 1);
+        assert_eq!(found.iter().map(|one| &one.node).collect::<Vec<_>>(), ["db", "alone"]);
         assert!(found[0].harm.ends_with("s003, s004 and 495 more, which need it, fail too"));
     }
 

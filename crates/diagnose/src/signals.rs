@@ -213,8 +213,10 @@ pub struct Jobs {
     pub waiting: u64,
     /// For how long the first of them does, s.
     pub waits_s: u64,
-    /// Jobs that no node could ever run, and what they lack.
+    /// The first jobs that no node could ever run, and what they lack.
     pub hopeless: Vec<(String, String)>,
+    /// Tasks that wait in all such jobs.
+    pub hopeless_tasks: u64,
     /// Services with an instance that ends again and again, and how.
     pub crashing: Vec<(String, String)>,
     /// Those among the hopeless and the crashing that are services, and have no instance that is well.

@@ -2,6 +2,7 @@
 
 use crate::{End, JobRecord, TaskState, View};
 use serde::Serialize;
+use std::collections::BTreeSet;
 use synod_schedule::{Amounts, hopeless, left, why};
 
 /// Jobs that a report tells of, the latest.
@@ -55,6 +56,8 @@ pub struct JobReport {
     pub waiting: usize,
     /// Tasks that run.
     pub running: usize,
+    /// Those among them whose checks fail.
+    pub unwell: usize,
     /// Tasks that are done.
     pub done: usize,
     /// Tasks that have failed.
@@ -74,8 +77,10 @@ pub struct Load {
     pub waiting: usize,
     /// Since when the first of them does, Unix time, ms.
     pub since_ms: Option<u64>,
-    /// Jobs that no node could run, the tasks that they have waiting, and what they lack.
-    pub hopeless: Vec<(String, usize, String)>,
+    /// The first jobs that no node could run, services before others, and what they lack.
+    pub hopeless: Vec<(String, String)>,
+    /// Tasks that wait in all such jobs.
+    pub hopeless_tasks: usize,
     /// Services with an instance that ends again and again, and how.
     pub crashing: Vec<(String, String)>,
     /// Instances that answer most requests with errors: their services, their names, and the requests.
@@ -140,14 +145,15 @@ impl View {
         }
     }
 
-    /// How jobs are.
-    pub fn report(&self, now_ms: u64) -> Report {
+    /// How the wanted jobs are.
+    pub fn report(&self, now_ms: u64, mut is_wanted: impl FnMut(&JobRecord) -> bool) -> Report {
         let state = self.state(now_ms);
         let left = left(&state);
         let node = |(offer, left): (&synod_schedule::Offer, &synod_schedule::NodeLeft)| {
             NodeReport { node: offer.node.clone(), whole: left.whole, free: left.free }
         };
         let mut all: Vec<_> = self.jobs.values().map(|known| &known.record).collect();
+        all.retain(|job| is_wanted(job));
         all.sort_by_key(|job| std::cmp::Reverse(job.submitted_ms));
         let mut told = 0;
         let mut tell = |name: &str| {
@@ -159,6 +165,11 @@ impl View {
         let job = |job: &JobRecord| {
             let counts = self.counts(job);
             let [waiting, running, done, failed] = counts;
+            let is_unwell = |number: &u32| {
+                self.task(&job.job.name, *number).is_some_and(|task| {
+                    matches!(task.state, TaskState::Running { .. }) && !task.unwell.is_empty()
+                })
+            };
             JobReport {
                 job: job.job.name.clone(),
                 state: View::word(job, counts),
@@ -166,6 +177,7 @@ impl View {
                 submitted_ms: job.submitted_ms,
                 waiting,
                 running,
+                unwell: (0..job.job.count).filter(is_unwell).count(),
                 done,
                 failed,
                 why: if waiting > 0 { tell(&job.job.name) } else { String::new() },
@@ -212,13 +224,15 @@ impl View {
         let jobs = self.jobs.values().filter(waits).map(|known| self.waits_since(&known.record));
         let asks = self.asks.iter().filter(|(id, _)| !self.held.contains_key(*id));
         let since_ms = jobs.chain(asks.map(|(_, known)| known.record.asked_ms)).min();
-        let lacks = |number: &usize| {
-            let request = &state.waiting[*number];
-            let same = state.waiting.iter().filter(|other| other.job == request.job);
-            let tasks = same.map(|request| request.tasks.len()).sum();
+        let mut hopeless: Vec<_> = hopeless(&state).iter().map(|at| &state.waiting[*at]).collect();
+        let stays = |name: &str| self.jobs.get(name).is_some_and(|known| known.record.job.stays);
+        hopeless.sort_by_key(|request| !stays(&request.job));
+        let names: BTreeSet<&str> = hopeless.iter().map(|request| &*request.job).collect();
+        let in_vain = state.waiting.iter().filter(|request| names.contains(&*request.job));
+        let lacks = |request: &&synod_schedule::Request| {
             let why = why(&state, request)
                 .and_then(|why| why.to_string().lines().next().map(str::to_owned));
-            (request.job.clone(), tasks, why.unwrap_or_default())
+            (request.job.clone(), why.unwrap_or_default())
         };
         Load {
             nodes: state.offers.len(),
@@ -228,7 +242,8 @@ impl View {
             crashing: self.crashing(now_ms),
             failing: self.failing(),
             services: self.services_load(),
-            hopeless: hopeless(&state).iter().take(HOPELESS_MAX).map(lacks).collect(),
+            hopeless: hopeless.iter().take(HOPELESS_MAX).map(lacks).collect(),
+            hopeless_tasks: in_vain.map(|request| request.tasks.len()).sum(),
             whole,
             free,
             queues: left

@@ -80,11 +80,12 @@ impl JobLoad {
         let known = Arc::<Mutex<Known>>::default();
         let watched = Arc::downgrade(&known);
         tokio::spawn(async move {
-            let mut seen = None;
+            let (mut seen, mut is_short) = (None, false);
             while let Some(known) = watched.upgrade() {
                 // Ended jobs may be many, and reading them all takes time: not if nothing was written.
+                // But an instance that is not well becomes a fault by time alone.
                 let revision = handle.leads().then(|| handle.published().revision());
-                if std::mem::replace(&mut seen, revision) != revision {
+                if std::mem::replace(&mut seen, revision) != revision || is_short {
                     let handle = handle.clone();
                     let look = move || {
                         let (view, placed) = read(&handle)?;
@@ -94,7 +95,9 @@ impl JobLoad {
                         Some(_) => tokio::task::spawn_blocking(look).await.ok().flatten(),
                         None => None,
                     };
-                    *known.lock().unwrap_or_else(PoisonError::into_inner) = now.unwrap_or_default();
+                    let now = now.unwrap_or_default();
+                    is_short = now.load.services.iter().any(|one| one.well < one.wanted as usize);
+                    *known.lock().unwrap_or_else(PoisonError::into_inner) = now;
                 }
                 drop(known);
                 tokio::time::sleep(LOOK_EVERY).await;
@@ -112,8 +115,7 @@ impl JobLoad {
         let Known { load, placed } = self.known();
         let is_stuck = |name: &&String| {
             load.crashing.iter().any(|(job, _)| job == *name)
-                || load.hopeless.iter().any(|(job, ..)| job == *name)
-                    && waits_s(&load) >= HOPELESS_S
+                || load.hopeless.iter().any(|(job, _)| job == *name) && waits_s(&load) >= HOPELESS_S
         };
         let none_well = load.services.iter().filter(|one| one.well == 0).map(|one| &one.service);
         let failing = |(service, instance, Answers { requests, failed })| Failing {
@@ -129,7 +131,8 @@ impl JobLoad {
             placed,
             waiting: load.waiting as u64,
             waits_s: waits_s(&load),
-            hopeless: load.hopeless.into_iter().map(|(job, _, lack)| (job, lack)).collect(),
+            hopeless: load.hopeless,
+            hopeless_tasks: load.hopeless_tasks as u64,
             crashing: load.crashing,
         }
     }
@@ -146,8 +149,7 @@ impl JobLoad {
         let tasks = [("state=\"running\"", load.running), ("state=\"waiting\"", load.waiting)];
         page.rows("synod_job_tasks", tasks);
         page.number("synod_job_waits_seconds", waits_s(&load));
-        let hopeless: usize = load.hopeless.iter().map(|(_, tasks, _)| tasks).sum();
-        page.number("synod_job_hopeless_tasks", hopeless);
+        page.number("synod_job_hopeless_tasks", load.hopeless_tasks);
         for (name, amounts) in [("synod_job_capacity", load.whole), ("synod_job_free", load.free)] {
             page.rows(
                 name,

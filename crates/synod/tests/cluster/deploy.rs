@@ -165,6 +165,29 @@ fn a_service_is_updated_under_load_and_loses_no_request() {
     }
 }
 
+/// Nothing is written while its check goes on failing.
+#[test]
+fn a_service_that_never_answers_is_named_among_jobs_that_never_run() {
+    let cluster = Cluster::with_settings(1, &["--jobs"]);
+    let at = cluster.endpoints();
+    let says = |line: &str| well(&run(&at, &line.split(' ').collect::<Vec<_>>()));
+    until("its offer", || says("job nodes").contains("n0"));
+    for i in 0..25 {
+        says(&format!("job run --name a{i} --gpus 9 --anyway --detach --command true"));
+    }
+    says("deploy mute --detach --cores 0.05 --command sleep 900");
+    until("the sum", || says("explain").contains("25 tasks wait for what no node has"));
+    let page = |find: &str| {
+        try_http(&at, "GET", &format!("/synod/jobs?find={find}"), "", b"").expect("a page").1
+    };
+    assert!(!page("a0").contains(r#""why":"""#), "the oldest has its reason, too");
+    until("its check", || page("mute").contains(r#""unwell":1"#));
+    // So long it may take to begin.
+    std::thread::sleep(Duration::from_secs(30));
+    until("the verdict", || says("explain").starts_with("The service mute has no"));
+    says("job stop mute");
+}
+
 #[test]
 fn earlier_runs_keep_their_output_and_are_told_from_the_present_version() {
     let cluster = Cluster::with_settings(1, &["--jobs"]);
