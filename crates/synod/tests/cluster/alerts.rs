@@ -117,13 +117,19 @@ fn shipped_and_etcds_alerts_evaluate_on_a_live_cluster_and_a_lost_node_is_told()
         &rules,
         "--monitor-webhooks",
         "http://127.0.0.1:1/",
-        // The same for jobs.
+        // The same for jobs, and for ZooKeeper.
         "--jobs",
+        "--listen-zookeeper-urls",
+        "http://127.0.0.1:0",
     ];
     let mut cluster = Cluster::with_settings(3, &settings);
     let endpoint = cluster.endpoint(0);
     let put = synod(&["put", "a", "b", "--endpoints", &endpoint]);
     assert!(put.status.success(), "{}", text(&put));
+    // It has metrics, and never a process.
+    let service = ["--gpus", "9", "--anyway", "--detach", "--command", "true"];
+    let deployed = synod(&[&["deploy", "web", "--endpoints", &endpoint], &service[..]].concat());
+    assert!(deployed.status.success(), "{}", text(&deployed));
     let shipped = root().join("alerts/synod.yml");
     // Only nodes with certificates, or with objects, have these.
     let others = ["synod_certificate", "synod_tls", "synod_object"];

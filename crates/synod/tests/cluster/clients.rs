@@ -104,14 +104,13 @@ fn watch(ctl: &Ctl) {
 }
 
 fn leases(ctl: &Ctl) {
-    let granted = ctl.run(&["lease", "grant", "2"]);
+    let granted = ctl.run(&["lease", "grant", "8"]);
     let id = granted.split_whitespace().nth(1).expect("an id").to_owned();
     ctl.run(&["put", "l", "v", "--lease", &id]);
+    assert!(ctl.run(&["lease", "keep-alive", "--once", &id]).contains("keepalived with TTL(8)"));
     assert!(ctl.run(&["lease", "timetolive", &id, "--keys"]).contains("attached keys([l])"));
     assert!(ctl.run(&["lease", "list"]).contains(&id));
-    assert!(ctl.run(&["lease", "keep-alive", "--once", &id]).contains("keepalived with TTL(2)"));
-    std::thread::sleep(Duration::from_millis(3_500));
-    assert_eq!(ctl.run(&["get", "l"]), "");
+    crate::common::shell::until("the lease's end", || ctl.run(&["get", "l"]).is_empty());
     ctl.fails(&["put", "l", "v", "--lease", &id], "requested lease not found");
     let granted = ctl.run(&["lease", "grant", "100"]);
     let id = granted.split_whitespace().nth(1).expect("an id").to_owned();

@@ -43,8 +43,11 @@ async fn write(channel: Channel, count: &AtomicU64) -> i64 {
         match KvClient::new(channel.clone()).txn(txn).await {
             Ok(done) => last = done.into_inner().header.expect("a header").revision,
             Err(e) if e.message().contains("corrupt") => return last,
-            // The test changes users meanwhile.
-            Err(e) => assert!(e.message().contains("revision of auth store is old"), "{e}"),
+            // The test changes users meanwhile. etcd has two messages for that.
+            Err(e) => {
+                let old = ["revision of auth store is old", "revision in header is old"];
+                assert!(old.iter().any(|words| e.message().contains(words)), "{e}");
+            }
         }
     }
 }
