@@ -24,6 +24,8 @@ const HISTORY_BYTES: usize = 300;
 const TELL_US: u64 = 150;
 /// From the dispatch to each client's reading, µs: one is slow, and falls behind.
 const READ_US: [u64; 3] = [300, 4_000, 90_000];
+/// A watch that is behind and gets no further for so long never will, µs.
+const STANDS_US: u64 = 10_000_000;
 
 /// What waits for a client.
 enum Item {
@@ -295,9 +297,15 @@ impl World {
         for which in 0..self.watchers.len() {
             self.watch_at(which, 0);
         }
-        let end = self.now + 10_000_000;
+        let mut end = self.now + STANDS_US;
+        let all_told = |world: &World| world.watchers.iter().map(|w| w.next).sum::<i64>();
         while self.now < end && self.watchers.iter().any(|w| w.next <= newest) {
+            let before = all_told(self);
             self.run_until(self.now + 10_000)?;
+            // The slow one may have a long history to read.
+            if all_told(self) > before {
+                end = self.now + STANDS_US;
+            }
             (0..self.watchers.len()).for_each(|which| self.read_later(which));
         }
         match self.watchers.iter().find(|w| w.next <= newest) {
