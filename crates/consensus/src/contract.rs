@@ -313,7 +313,8 @@ pub struct Limits {
     pub uncommitted_bytes_max: usize,
     /// Most reads waiting for a barrier; beyond it: `Overloaded`.
     pub reads_waiting_max: usize,
-    /// Applied and durable entries kept in memory for slow peers, in bytes.
+    /// Applied and durable entries kept in memory for slow peers, in bytes. More are kept for a peer
+    /// that gets a snapshot.
     pub retained_bytes_max: usize,
     /// The same in entries.
     pub retained_entries_max: usize,

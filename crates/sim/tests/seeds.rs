@@ -63,7 +63,7 @@ fn sweep(protocol: Protocol) {
 /// Seeds that found bugs.
 #[test]
 fn regressions() {
-    for seed in [3, 6, 129, 233, 295, 400, 979, 1295, 1527] {
+    for seed in [3, 6, 129, 233, 295, 400, 979, 1295, 1527, 10_869] {
         check(Protocol::Raft, seed);
     }
     for seed in [1025, 84647] {

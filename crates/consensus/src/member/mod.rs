@@ -26,6 +26,7 @@ use crate::contract::{
 };
 use crate::entries::Entries;
 use crate::event::{CampaignReason, Event, StandDownReason};
+use crate::parts::catching_up::CatchingUp;
 use crate::parts::reads::{AskedReads, LeaderReads};
 use crate::parts::streams::Streams;
 use crate::parts::watch::Watch;
@@ -69,6 +70,7 @@ pub(crate) struct Member<R: Rules> {
     overloaded: bool,
     /// Snapshots for those who ask for what is not held here any more.
     pub snapshots: Streams,
+    pub catching_up: CatchingUp,
 
     pub out: Outputs,
     pub own: R,
@@ -232,6 +234,7 @@ impl<R: Rules> Member<R> {
             handover: None,
             overloaded: false,
             snapshots: Streams::default(),
+            catching_up: CatchingUp::default(),
             out: Vec::new(),
             rng,
             limits,
@@ -286,6 +289,8 @@ impl<R: Rules> Member<R> {
     fn on_applied(&mut self, index: u64, durable: u64) {
         self.applied = self.applied.max(index.min(self.emitted));
         self.durable = self.durable.max(durable.min(self.applied));
+        let peer = |id| self.lead.as_ref()?.peers.get(&id);
+        self.catching_up.look(self.now, |id| peer(id).is_some_and(|p| p.holds() >= self.durable));
         R::compact(self);
     }
 
@@ -306,6 +311,9 @@ impl<R: Rules> Member<R> {
 impl<R: Rules> Consensus for Member<R> {
     fn step(&mut self, now: Tick, input: Input, out: &mut Outputs) {
         self.now = self.now.max(now);
+        if let Input::SnapshotSent { to, installed } = input {
+            self.catching_up.sent(to, installed.is_some(), self.now, self.limits.election_ms);
+        }
         match input {
             Input::Tick => self.on_tick(),
             Input::Propose(batch) => self.propose(batch),

@@ -2,6 +2,7 @@
 //!
 //! **Must not know**: ballots, epochs, quorum rules, or any protocol.
 
+pub mod catching_up;
 pub mod codec;
 pub mod history;
 pub mod log;

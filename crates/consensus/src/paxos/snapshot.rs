@@ -13,12 +13,12 @@ use super::members::Eras;
 use crate::contract::{Output, SnapshotMeta};
 use crate::event::{Event, SnapshotReason};
 use crate::member::Member;
+use crate::parts::catching_up::Retained;
 use synod_base::NodeId;
 
 impl Member<Paxos> {
     pub(super) fn compact(&mut self) {
-        let (bytes, entries) =
-            (self.limits.retained_bytes_max as u64, self.limits.retained_entries_max as u64);
+        let Retained { bytes, entries } = self.catching_up.retained(&self.limits);
         let start = self.own.slots.start();
         // In steps, since each costs a record.
         let enough = self.durable.saturating_sub(start) > entries + entries / 8
@@ -65,6 +65,7 @@ impl Member<Paxos> {
             return;
         }
         self.event(Event::SnapshotNeeded { to, why });
+        self.catching_up.begin(to);
         self.out.push(Output::NeedSnapshot { to });
     }
 

@@ -59,6 +59,7 @@ impl Member<Raft> {
                         SnapshotReason::BelowLog { next: p.next(), first: self.own.log.first() };
                     p.snapshot();
                     self.out.push(Output::Event(Event::SnapshotNeeded { to, why }));
+                    self.catching_up.begin(to);
                     self.out.push(Output::NeedSnapshot { to });
                     break;
                 };

@@ -61,6 +61,7 @@ impl Member<Zab> {
     pub(super) fn need_snapshot(&mut self, to: NodeId, next: u64) {
         let why = SnapshotReason::BelowLog { next, first: self.own.log.first() };
         self.event(Event::SnapshotNeeded { to, why });
+        self.catching_up.begin(to);
         self.out.push(Output::NeedSnapshot { to });
     }
 
