@@ -31,4 +31,4 @@ unset PYTHONPATH
 export AWS_DEFAULT_REGION=us-east-1 PYTEST_ADDOPTS=--tb=no
 ## fails: pytest
 ## after: pytest
-tail -1 ~/.screen | grep " $(grep -oP '\d+(?= pass:)' "$PAGE") passed"
+tail -2 ~/.screen | grep "^=.* $(grep -oP '\d+(?= pass:)' "$PAGE") passed"
