@@ -32,6 +32,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-door-prom", 4, &[]),
     ("synod-door-zookeeper", 4, &[]),
     ("synod-sim", 4, &[]),
+    ("synod-testkit", 4, &[]),
     ("synod-client", 4, &[]),
     ("synod-schedule", 1, &[]),
     ("synod-containers", 4, &["synod-client", "synod-s3"]),

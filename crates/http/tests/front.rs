@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use synod_http::{Body, Caller, Counts, Front, Limits, Need, Open, Request, Serving, whole};
+use synod_testkit::scaled;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -179,7 +180,7 @@ async fn vanished_clients_are_noticed() {
     };
     let begun = std::time::Instant::now();
     while !is_watched() {
-        assert!(begun.elapsed() < Duration::from_secs(5), "no keepalive");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(5)), "no keepalive");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::process::Command;
 use synod_base::Rng;
 use synod_promql::{Labels, Matcher, Sample};
+use synod_testkit::scaled;
 use synod_tsdb::{Block, Chunk, FileAt, Limits, ReadAt};
 
 const HOUR: i64 = 3_600_000;
@@ -242,7 +243,7 @@ fn a_server_of_prometheus_reads_ours_and_what_it_deletes_stays_deleted() {
             Ok(answer) if answer.contains("success") => {
                 break (answer, post(port, &delete).expect("an answer"));
             }
-            _ if begun.elapsed() > std::time::Duration::from_secs(30) => {
+            _ if begun.elapsed() > scaled(std::time::Duration::from_secs(30)) => {
                 break (String::new(), String::new());
             }
             _ => std::thread::sleep(std::time::Duration::from_millis(100)),

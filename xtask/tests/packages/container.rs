@@ -7,6 +7,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 /// An image that was unpacked once for each container.
 pub struct Image {
@@ -139,7 +140,7 @@ impl<'a> Container<'a> {
                 return;
             }
             let log = std::fs::read_to_string(self.log()).unwrap_or_default();
-            assert!(begun.elapsed() < Duration::from_secs(60), "{why}\n{log}");
+            assert!(begun.elapsed() < scaled(Duration::from_secs(60)), "{why}\n{log}");
             std::thread::sleep(Duration::from_millis(50));
         }
     }

@@ -6,6 +6,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 /// Where the manual puts the file by which nodes and people are let in.
 pub const CLUSTER_FILE: &str = "/etc/synod/cluster.pem";
@@ -86,7 +87,7 @@ impl<'a> Machine<'a> {
         let begun = Instant::now();
         let said = || std::fs::read_to_string(&log).unwrap_or_default();
         while !said().contains("Reached target") || !said().contains("basic.target") {
-            assert!(begun.elapsed() < Duration::from_secs(120), "no start: {}", said());
+            assert!(begun.elapsed() < scaled(Duration::from_secs(120)), "no start: {}", said());
             assert!(container.try_wait().expect("its state").is_none(), "it ended: {}", said());
             std::thread::sleep(Duration::from_millis(50));
         }

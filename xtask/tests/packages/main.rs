@@ -10,6 +10,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 /// The workspace's folder.
 fn root() -> PathBuf {
@@ -43,7 +44,7 @@ fn a_node_makes_its_cluster_file() {
     let begun = Instant::now();
     while !dir.path().join("cluster.pem").exists() {
         let ended = node.try_wait().expect("its state");
-        assert!(ended.is_none() && begun.elapsed() < Duration::from_secs(20), "{ended:?}");
+        assert!(ended.is_none() && begun.elapsed() < scaled(Duration::from_secs(20)), "{ended:?}");
         std::thread::sleep(Duration::from_millis(50));
     }
     node.kill().and_then(|()| node.wait()).expect("it ends");

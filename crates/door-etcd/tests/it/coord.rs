@@ -16,6 +16,7 @@ use synod_etcd_proto::v3electionpb as v3;
 use synod_etcd_proto::v3electionpb::election_client::ElectionClient;
 use synod_etcd_proto::v3lockpb;
 use synod_etcd_proto::v3lockpb::lock_client::LockClient as EtcdLockClient;
+use synod_testkit::scaled;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
@@ -237,7 +238,7 @@ async fn a_lost_session_closes_its_locks_for_the_lock_delay() {
     refused(doors.sessions.close(close).await, Code::NotFound, "there is no session");
     let begun = tokio::time::Instant::now();
     doors.locks.acquire(lock(b)).await.expect("free");
-    assert!(begun.elapsed() < Duration::from_secs(5));
+    assert!(begun.elapsed() < scaled(Duration::from_secs(5)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -417,7 +418,7 @@ async fn who_gives_a_lock_back_and_asks_again_at_once_waits_behind_the_others() 
             }
         });
     }
-    let all = tokio::time::timeout(Duration::from_secs(30), tasks.join_all());
+    let all = tokio::time::timeout(scaled(Duration::from_secs(30)), tasks.join_all());
     all.await.expect("nobody waits for ever");
 }
 

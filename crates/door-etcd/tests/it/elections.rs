@@ -11,6 +11,7 @@ use synod_etcd_proto::synod::v1::election_client::ElectionClient;
 use synod_etcd_proto::synod::v1::session_client::SessionClient;
 use synod_etcd_proto::v3electionpb;
 use synod_etcd_proto::v3electionpb::election_client::ElectionClient as EtcdClient;
+use synod_testkit::scaled;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -80,7 +81,7 @@ fn campaign(session: i64) -> v1::ElectionCampaignRequest {
 
 async fn elected(campaign: Campaign) -> v1::ElectionCampaignResponse {
     let within = Duration::from_secs(20);
-    let done = tokio::time::timeout(within, campaign).await.expect("in time");
+    let done = tokio::time::timeout(scaled(within), campaign).await.expect("in time");
     done.expect("the task").expect("elected")
 }
 

@@ -15,6 +15,7 @@ use synod_etcd_proto::v3electionpb as election;
 use synod_etcd_proto::v3electionpb::election_client::ElectionClient;
 use synod_etcd_proto::v3lockpb;
 use synod_etcd_proto::v3lockpb::lock_client::LockClient as EtcdLockClient;
+use synod_testkit::scaled;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
@@ -188,7 +189,7 @@ async fn names_are_listed_page_by_page() {
 
 /// The next event, which must come soon.
 async fn next(events: &mut Streaming<v1::FileEvent>) -> v1::FileEvent {
-    let next = tokio::time::timeout(Duration::from_secs(10), events.message());
+    let next = tokio::time::timeout(scaled(Duration::from_secs(10)), events.message());
     next.await.expect("in time").expect("an event").expect("no end")
 }
 
@@ -303,7 +304,7 @@ async fn what_is_ephemeral_is_not_cached_and_registrations_end_with_sessions() {
     // Session b is not kept alive: the write waits for its end.
     let begun = std::time::Instant::now();
     doors.set("n", "").await.expect("written");
-    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < scaled(Duration::from_secs(10)), "{:?}", begun.elapsed());
     let over = v1::FileGetRequest { path: "n".into(), cache_for: b, lock: false };
     refused(doors.files.get(over).await, Code::NotFound, "there is no session");
 }

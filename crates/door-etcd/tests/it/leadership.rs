@@ -8,6 +8,7 @@ use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::cluster_client::ClusterClient;
 use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
 use synod_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use synod_testkit::scaled;
 use tonic::Code;
 
 async fn leader(nodes: &[Node]) -> usize {
@@ -76,7 +77,7 @@ async fn a_leader_may_be_removed() {
         false
     })
     .await;
-    let end = tokio::time::timeout(Duration::from_secs(20), gone.handle.stopped()).await;
+    let end = tokio::time::timeout(scaled(Duration::from_secs(20)), gone.handle.stopped()).await;
     let why = end.expect("it stops").expect_err("it has to");
     assert!(why.contains("was removed"), "{why}");
     until("the two to go on", || async {

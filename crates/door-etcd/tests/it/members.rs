@@ -9,6 +9,7 @@ use synod_etcd_proto::etcdserverpb::cluster_client::ClusterClient;
 use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
 use synod_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use synod_host::ClusterState;
+use synod_testkit::scaled;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -179,7 +180,7 @@ async fn a_removed_member_stops() {
     refused(learner, Code::Unavailable, "etcdserver: unhealthy cluster");
     client.member_remove(pb::MemberRemoveRequest { id }).await.expect("it is removed");
     let back = three.start().await;
-    let why = tokio::time::timeout(Duration::from_secs(20), back.handle.stopped()).await;
+    let why = tokio::time::timeout(scaled(Duration::from_secs(20)), back.handle.stopped()).await;
     let why = why.expect("it stops").expect_err("it has to");
     assert!(why.contains("was removed from the cluster"), "{why}");
 
@@ -190,7 +191,7 @@ async fn a_removed_member_stops() {
         async move { client.member_remove(pb::MemberRemoveRequest { id }).await.is_ok() }
     })
     .await;
-    let why = tokio::time::timeout(Duration::from_secs(20), second.handle.stopped()).await;
+    let why = tokio::time::timeout(scaled(Duration::from_secs(20)), second.handle.stopped()).await;
     assert!(why.expect("it stops").expect_err("it has to").contains("was removed"));
     put(&channel).await.expect("the first goes on alone");
 }

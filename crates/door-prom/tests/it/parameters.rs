@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 use synod_door_prom::packed_write;
 use synod_promql::Labels;
+use synod_testkit::scaled;
 
 const TRUNCATED: &str = "results truncated due to limit";
 
@@ -139,7 +140,7 @@ async fn targets_say_what_their_metrics_are() {
     ));
     let begun = Instant::now();
     while door.query("y").await.len() < 2 || door.query("x_total").await.is_empty() {
-        assert!(begun.elapsed() < Duration::from_secs(30), "they are not scraped");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "they are not scraped");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let (_, pools) = door.get("/api/v1/scrape_pools").await;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use synod_door_prom::config::Job;
 use synod_door_prom::{NODE, Surroundings};
 use synod_promql::Labels;
+use synod_testkit::scaled;
 
 const PAGE: &str = "# TYPE a counter\na{x=\"1\"} 5\na{x=\"2\"} 6\nb{job=\"theirs\"} 7\n";
 
@@ -104,7 +105,7 @@ async fn pages_may_be_compressed() {
             break;
         }
         // On a busy machine some pages come too late.
-        assert!(begun.elapsed() < std::time::Duration::from_secs(20), "{targets}");
+        assert!(begun.elapsed() < scaled(std::time::Duration::from_secs(20)), "{targets}");
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
 }

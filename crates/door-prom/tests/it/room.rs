@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use synod_door_prom::config::Job;
 use synod_door_prom::{INTERVAL, Surroundings, packed_write};
 use synod_promql::Labels;
+use synod_testkit::scaled;
 
 const MIB: u64 = 1 << 20;
 
@@ -28,7 +29,7 @@ fn one(name: &str) -> Bytes {
 async fn until(what: &str, mut is: impl AsyncFnMut() -> bool) {
     let begun = Instant::now();
     while !is().await {
-        assert!(begun.elapsed() < Duration::from_secs(30), "{what}");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "{what}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

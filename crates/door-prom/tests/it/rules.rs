@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use synod_door_prom::{Monitor, Settings, Surroundings};
+use synod_testkit::scaled;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -53,7 +54,7 @@ async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
         if let Some(found) = look().await {
             return found;
         }
-        assert!(begun.elapsed() < PATIENCE, "{what}");
+        assert!(begun.elapsed() < scaled(PATIENCE), "{what}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use synod_door_prom::{Monitor, ReceiverStatus};
+use synod_testkit::scaled;
 
 /// A receiver that hands on to this monitor, after so many failures.
 async fn receiver(monitor: Monitor, failures: usize, asked: Arc<AtomicUsize>) -> String {
@@ -43,7 +44,7 @@ async fn status(door: &Fixture, so: impl Fn(&ReceiverStatus) -> bool) -> Receive
         if let Some(status) = all.iter().find(|status| so(status)) {
             return status.clone();
         }
-        assert!(begun.elapsed() < Duration::from_secs(20), "{all:?}");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(20)), "{all:?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -301,7 +302,7 @@ async fn exemplars_go_with_a_sample_of_their_series() {
                     {"timeUnixNano": nanos, "asDouble": 1.5, "traceId": "0a1b"}]}]}}]}]}]});
         let json = [("content-type", "application/json")];
         door.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body.to_string()).await;
-        assert!(begun.elapsed() < Duration::from_secs(20), "{seen:?}");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(20)), "{seen:?}");
         tokio::time::sleep(Duration::from_millis(15)).await;
     }
     status(&door, |status| status.refused == 0 && status.retried == 0).await;

@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use synod_door_prom::Surroundings;
+use synod_testkit::scaled;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -114,7 +115,7 @@ async fn is_told(door: &Fixture, at: SocketAddr, taken: &Taken) -> bool {
         if count.is_some_and(|count| count != "0") {
             return false;
         }
-        assert!(begun.elapsed() < PATIENCE, "neither told nor failed: {count:?}");
+        assert!(begun.elapsed() < scaled(PATIENCE), "neither told nor failed: {count:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

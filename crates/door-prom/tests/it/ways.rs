@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -31,7 +32,7 @@ async fn says(door: &Fixture, why: &str) {
         if target["health"] == "down" && error.contains(why) {
             return;
         }
-        assert!(begun.elapsed() < Duration::from_secs(30), "{why}: {answer}");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "{why}: {answer}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

@@ -14,6 +14,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 use synod_door_prom::Surroundings;
+use synod_testkit::scaled;
 
 const PATIENCE: Duration = Duration::from_secs(40);
 
@@ -56,7 +57,7 @@ impl Alertmanager {
         let begun = Instant::now();
         while server.ask("GET", "/-/ready", "").is_none() {
             let log = std::fs::read_to_string(server.dir.path().join("log")).unwrap_or_default();
-            assert!(begun.elapsed() < PATIENCE, "{log}");
+            assert!(begun.elapsed() < scaled(PATIENCE), "{log}");
             std::thread::sleep(Duration::from_millis(50));
         }
         server
@@ -65,7 +66,7 @@ impl Alertmanager {
     /// The body of a good answer.
     fn ask(&self, method: &str, path: &str, body: &str) -> Option<String> {
         let mut connection = TcpStream::connect(("127.0.0.1", self.port)).ok()?;
-        connection.set_read_timeout(Some(Duration::from_secs(10))).ok()?;
+        connection.set_read_timeout(Some(scaled(Duration::from_secs(10)))).ok()?;
         write!(
             connection,
             "{method} {path} HTTP/1.0\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n\
@@ -106,7 +107,7 @@ async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
         if let Some(found) = look() {
             return found;
         }
-        assert!(begun.elapsed() < PATIENCE, "{what}");
+        assert!(begun.elapsed() < scaled(PATIENCE), "{what}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }

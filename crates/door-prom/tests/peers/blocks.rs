@@ -11,6 +11,7 @@ use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use synod_door_prom::{Monitor, Settings, Surroundings};
 use synod_promql::Labels;
+use synod_testkit::scaled;
 use synod_tsdb::Exemplar;
 
 /// Blocks of a minute: nobody waits two hours.
@@ -62,7 +63,7 @@ fn begin(dir: &Path) -> Monitor {
 fn until(what: &str, mut done: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !done() {
-        assert!(begun.elapsed() < Duration::from_secs(30), "not yet: {what}");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "not yet: {what}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -138,7 +139,7 @@ async fn leaves_the_head(monitor: &Monitor, until: i64) {
         if oldest >= until {
             return;
         }
-        assert!(begun.elapsed() < Duration::from_secs(30), "no blocks: {oldest}");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "no blocks: {oldest}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

@@ -6,6 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 /// How long it may take until it is ready.
 const START_MAX: Duration = Duration::from_secs(30);
@@ -62,7 +63,7 @@ impl Prometheus {
             if ready && ended.is_none() {
                 return;
             }
-            if ended.is_some() || begun.elapsed() > START_MAX {
+            if ended.is_some() || begun.elapsed() > scaled(START_MAX) {
                 let log = std::fs::read_to_string(self.dir.path().join("log"));
                 panic!("prometheus is not ready: {ended:?}: {}", log.unwrap_or_default());
             }
@@ -81,7 +82,7 @@ impl Prometheus {
     /// The body of an answer. HTTP/1.0: it ends where the connection ends.
     fn ask(&self, method: &str, path: &str, body: &str) -> std::io::Result<String> {
         let mut connection = TcpStream::connect(("127.0.0.1", self.port))?;
-        connection.set_read_timeout(Some(Duration::from_secs(20)))?;
+        connection.set_read_timeout(Some(scaled(Duration::from_secs(20))))?;
         let (kind, length) = ("application/x-www-form-urlencoded", body.len());
         write!(
             connection,

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::task::{Context, Poll};
 use synod_proxy::Settings;
+use synod_testkit::scaled;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
@@ -122,7 +123,7 @@ async fn both_sides_speak_at_once() {
     let answer = client.send_request(call("/echo.Echo/Both", Sent(body))).await.expect("a head");
     let mut answer = answer.into_body();
     for n in 0..5 {
-        let frame = tokio::time::timeout(LONG, answer.frame()).await.expect("soon");
+        let frame = tokio::time::timeout(scaled(LONG), answer.frame()).await.expect("soon");
         let data = frame.expect("more").expect("a frame").into_data().expect("data");
         assert_eq!(data, n.to_string());
         words.send((n + 1).to_string().into()).await.expect("sent");
@@ -149,7 +150,7 @@ async fn calls_that_wait_do_not_fill_a_connection() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(LONG, all).await.expect("all are open");
+    tokio::time::timeout(scaled(LONG), all).await.expect("all are open");
     assert_eq!(web.connections.load(SeqCst), 3);
 }
 

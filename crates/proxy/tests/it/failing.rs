@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 use synod_balance::{Options, Policy};
 use synod_proxy::{Pages, Settings, Times};
+use synod_testkit::scaled;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -166,7 +167,7 @@ async fn one_that_hangs_is_left_out_though_clients_give_up_first() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), gone).await.expect("it is left out");
+    tokio::time::timeout(scaled(Duration::from_secs(10)), gone).await.expect("it is left out");
     for id in 100..110 {
         assert!(ask(id).await, "the other one answers");
     }
@@ -208,7 +209,8 @@ async fn what_can_be_repeated_leaves_an_instance_whose_checks_fail() {
     let mut sick = a.instance("web");
     (sick.record.active, sick.record.healthy) = (false, Some(false));
     directory.set(vec![sick, b.instance("web")]);
-    let answer = tokio::time::timeout(LONG, waiting).await.expect("not only after a minute");
+    let answer =
+        tokio::time::timeout(scaled(LONG), waiting).await.expect("not only after a minute");
     assert_eq!(answer.expect("an answer"), (200, "b".into()));
 }
 

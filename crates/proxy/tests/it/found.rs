@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use synod_net::{CallerTls, Tls, TlsOptions, self_signed};
 use synod_proxy::{Directory, Names, Pages, Settings};
+use synod_testkit::scaled;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 
@@ -28,7 +29,7 @@ async fn dns_answers_by_packets_and_on_connections() {
         socket.send_to(asked, names.address()).await.expect("sent");
     }
     let mut told = [0; 512];
-    let heard = tokio::time::timeout(LONG, socket.recv(&mut told)).await;
+    let heard = tokio::time::timeout(scaled(LONG), socket.recv(&mut told)).await;
     ends_with_the_address(&told[..heard.expect("in time").expect("an answer")]);
     let mut stream = TcpStream::connect(names.address()).await.expect("a connection");
     for _ in 0..2 {

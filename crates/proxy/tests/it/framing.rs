@@ -4,6 +4,7 @@ use crate::web::{LONG, Reply, Web, message, proxy, split, wire};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use synod_proxy::Settings;
+use synod_testkit::scaled;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -273,5 +274,5 @@ async fn bodies_are_not_held() {
             got += stream.read(&mut buffer).await.expect("more");
         }
     };
-    tokio::time::timeout(LONG, rest).await.expect("all of it");
+    tokio::time::timeout(scaled(LONG), rest).await.expect("all of it");
 }

@@ -4,6 +4,7 @@ use crate::web::{LONG, Reply, Web, get, message, proxy, split, wire};
 use std::time::{Duration, Instant};
 use synod_balance::Options;
 use synod_proxy::{Settings, Times};
+use synod_testkit::scaled;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -16,7 +17,7 @@ fn times(times: Times) -> Settings {
 /// How long it takes until this connection is closed.
 async fn closed(mut stream: TcpStream) -> Duration {
     let (begun, mut rest) = (Instant::now(), Vec::new());
-    let end = tokio::time::timeout(LONG, stream.read_to_end(&mut rest)).await;
+    let end = tokio::time::timeout(scaled(LONG), stream.read_to_end(&mut rest)).await;
     let _ = end.expect("it closes");
     assert!(rest.is_empty(), "{rest:?}");
     begun.elapsed()
@@ -87,7 +88,7 @@ async fn open_requests_have_a_limit_which_the_answer_names() {
     drop(first);
     let begun = Instant::now();
     while a.seen().len() < 2 {
-        assert!(begun.elapsed() < LONG);
+        assert!(begun.elapsed() < scaled(LONG));
         let mut next = TcpStream::connect(proxy.address()).await.expect("a connection");
         next.write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n").await.expect("sent");
         let _ = tokio::time::timeout(SHORT, next.read(&mut [0; 512])).await;

@@ -9,6 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use synod_client::Instance;
 use synod_proxy::Settings;
+use synod_testkit::scaled;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -105,7 +106,7 @@ async fn haproxy(instance: &Instance) -> Option<(Peer, SocketAddr)> {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(crate::web::LONG, listens).await.expect("it listens");
+    tokio::time::timeout(scaled(crate::web::LONG), listens).await.expect("it listens");
     std::fs::remove_file(file).expect("it is there");
     Some((peer, at))
 }

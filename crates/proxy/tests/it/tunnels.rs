@@ -4,6 +4,7 @@ use crate::web::{LONG, Web, message, proxy, wire};
 use std::net::SocketAddr;
 use std::time::Duration;
 use synod_proxy::{Settings, Times};
+use synod_testkit::scaled;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -56,7 +57,7 @@ async fn open(to: SocketAddr) -> (TcpStream, String) {
 async fn read_until(stream: &mut TcpStream, mut text: String, end: &str) {
     while !text.ends_with(end) {
         let mut piece = [0; 1024];
-        let read = tokio::time::timeout(LONG, stream.read(&mut piece)).await;
+        let read = tokio::time::timeout(scaled(LONG), stream.read(&mut piece)).await;
         let count = read.expect("soon").expect("more");
         assert!(count > 0, "it ended after {text:?}");
         text.push_str(std::str::from_utf8(&piece[..count]).expect("text"));
@@ -95,7 +96,7 @@ async fn a_tunnel_in_which_nothing_moves_ends() {
     let (proxy, _directory) = proxy(settings, vec![web.instance("web")]).await;
     let (mut stream, _) = open(proxy.address()).await;
     let mut rest = Vec::new();
-    let end = tokio::time::timeout(LONG, stream.read_to_end(&mut rest)).await;
+    let end = tokio::time::timeout(scaled(LONG), stream.read_to_end(&mut rest)).await;
     let _ = end.expect("it closes");
 }
 
@@ -150,6 +151,6 @@ async fn a_tunnel_ends_when_another_instance_becomes_the_active_one() {
     stream.write_all(b"still there").await.expect("sent");
     read_until(&mut stream, String::new(), "still there").await;
     directory.set(vec![old.exclusive("db", 0), new.exclusive("db", 9)]);
-    let end = tokio::time::timeout(LONG, stream.read_to_end(&mut Vec::new())).await;
+    let end = tokio::time::timeout(scaled(LONG), stream.read_to_end(&mut Vec::new())).await;
     let _ = end.expect("it closes");
 }

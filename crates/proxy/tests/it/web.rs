@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use synod_client::{Instance, InstanceRecord, ServiceMode};
 use synod_proxy::{Directory, Proxy, Settings};
+use synod_testkit::scaled;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
@@ -173,7 +174,7 @@ pub async fn wire(to: SocketAddr, bytes: &str) -> String {
     let mut stream = TcpStream::connect(to).await.expect("a connection");
     stream.write_all(bytes.as_bytes()).await.expect("sent");
     let mut answer = Vec::new();
-    let read = tokio::time::timeout(LONG, stream.read_to_end(&mut answer)).await;
+    let read = tokio::time::timeout(scaled(LONG), stream.read_to_end(&mut answer)).await;
     // A server that refuses may close before it has read everything.
     let _ = read.expect("it closes");
     String::from_utf8(answer).expect("text")

@@ -16,6 +16,7 @@ use synod_services::{
     Compaction, Credentials, Error, Keyspace, Kind, LeaderJob, file, lease, lock, plain, registry,
     session,
 };
+use synod_testkit::scaled;
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
@@ -70,7 +71,7 @@ fn resident() -> u64 {
 async fn until(is_so: impl Fn() -> bool) {
     let begun = Instant::now();
     while !is_so() {
-        assert!(begun.elapsed() < PATIENCE, "it is not so in time");
+        assert!(begun.elapsed() < scaled(PATIENCE), "it is not so in time");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -209,7 +210,7 @@ async fn a_crowd_waits_for_one_lock() {
         if queue.holders.len() + queue.waiters.len() == crowd {
             break;
         }
-        assert!(begun.elapsed() < PATIENCE, "only {} wait", queue.waiters.len());
+        assert!(begun.elapsed() < scaled(PATIENCE), "only {} wait", queue.waiters.len());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     // Some KiB each, and what a node takes for itself.

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use synod_promql::ast::Expr;
 use synod_promql::{NAME, Node};
 use synod_rules::RuleFile;
+use synod_testkit::scaled;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -84,7 +85,7 @@ fn until<T>(what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
             Ok(found) => return found,
             Err(why) => why,
         };
-        assert!(begun.elapsed() < PATIENCE, "{what}: {why}");
+        assert!(begun.elapsed() < scaled(PATIENCE), "{what}: {why}");
         std::thread::sleep(Duration::from_millis(200));
     }
 }

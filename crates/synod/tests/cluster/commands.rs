@@ -7,6 +7,7 @@ use common::{Cluster, free_ports, output};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 fn synod(args: &[&str]) -> (bool, String, String) {
     output(Path::new(env!("CARGO_BIN_EXE_synod")), args)
@@ -43,7 +44,7 @@ fn a_watch_goes_on_with_another_member() {
     let put = |n: usize| {
         let begun = Instant::now();
         while !synod(&["put", &format!("k{n:02}"), "v", "--endpoints", &all]).0 {
-            assert!(begun.elapsed() < Duration::from_secs(20), "no put");
+            assert!(begun.elapsed() < scaled(Duration::from_secs(20)), "no put");
         }
     };
     (0..10).for_each(put);
@@ -125,7 +126,7 @@ fn a_lost_quorum_is_told_first() {
         if !ok && first.contains("The quorum is lost") && err.contains("nothing can be written") {
             break;
         }
-        assert!(begun.elapsed() < Duration::from_secs(30), "{said}{err}");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "{said}{err}");
     }
     let (ok, said, err) = synod(&["endpoint", "health", "--timeout", "2", "--endpoints", &at]);
     assert!(!ok && said.lines().count() == 3 && err.contains("3 of 3 endpoints"), "{said}{err}");
@@ -247,7 +248,7 @@ fn a_script_that_starts_etcd_starts_synod() {
         if line.contains("ready to serve client requests") {
             break;
         }
-        assert!(begun.elapsed() < Duration::from_secs(30));
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)));
     }
     assert!(noted);
     // It counts as started from then on: members can be added at once.

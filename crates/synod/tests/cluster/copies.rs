@@ -7,13 +7,14 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 use synod_etcd_proto::etcdserverpb as pb;
+use synod_testkit::scaled;
 
 fn put(cluster: &Cluster, at: usize, key: &str) -> bool {
     block_on(async {
         let put =
             pb::PutRequest { key: key.to_owned().into(), value: "1".into(), ..Default::default() };
         let mut kv = cluster.kv(at);
-        let answer = tokio::time::timeout(Duration::from_secs(10), kv.put(put)).await;
+        let answer = tokio::time::timeout(scaled(Duration::from_secs(10)), kv.put(put)).await;
         answer.is_ok_and(|answer| answer.is_ok())
     })
 }
@@ -65,7 +66,7 @@ fn an_old_copy_is_noticed(protocol: &str) {
         if !status.is_learner {
             break;
         }
-        assert!(begun.elapsed() < Duration::from_secs(30), "{protocol}: it gets no vote");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "{protocol}: it gets no vote");
         std::thread::sleep(Duration::from_millis(50));
     }
     let (well, told) = doctor(&cluster, leader);

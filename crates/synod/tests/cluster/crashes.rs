@@ -11,6 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use synod_promql::Labels;
+use synod_testkit::scaled;
 
 /// What a crash may take, by the settings of these tests.
 const SYNC: Duration = Duration::from_millis(1_000);
@@ -63,7 +64,7 @@ impl Marks {
             if status == 200 {
                 break serde_json::from_str::<Value>(&body).expect("JSON");
             }
-            assert!(status == 503 && begun.elapsed() < PATIENCE, "{status}: {body}");
+            assert!(status == 503 && begun.elapsed() < scaled(PATIENCE), "{status}: {body}");
             std::thread::sleep(Duration::from_millis(50));
         };
         let values = found["data"]["result"][0]["values"].as_array().cloned().unwrap_or_default();
@@ -150,7 +151,7 @@ impl Drop for SmallDisk {
 fn until_written(address: &str, wanted: &str) {
     let (begun, wanted) = (Instant::now(), format!("synod_monitor_log_writes {wanted}"));
     while !http(address, "GET", "/metrics", "").1.lines().any(|line| line == wanted) {
-        assert!(begun.elapsed() < PATIENCE, "not {wanted}");
+        assert!(begun.elapsed() < scaled(PATIENCE), "not {wanted}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 const SETTINGS: [&str; 2] = ["--monitor-scrape-ms", "200"];
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -93,7 +94,7 @@ fn has_data(cluster: &Cluster, query: &str) {
     loop {
         match ask(cluster, query) {
             Err(why) => panic!("{query}: {why}"),
-            Ok(0) => assert!(begun.elapsed() < PATIENCE, "{query} finds nothing"),
+            Ok(0) => assert!(begun.elapsed() < scaled(PATIENCE), "{query} finds nothing"),
             Ok(_) => return,
         }
         little(cluster);

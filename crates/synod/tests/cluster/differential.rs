@@ -13,6 +13,7 @@ use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
 use synod_etcd_proto::etcdserverpb::lease_client::LeaseClient;
 use synod_etcd_proto::etcdserverpb::watch_client::WatchClient;
+use synod_testkit::scaled;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -212,7 +213,7 @@ fn compare(seed: u64) {
             let request = requests.next();
             let both =
                 async { tokio::join!(synod.answer(request.clone()), etcd.answer(request.clone())) };
-            let both = tokio::time::timeout(ANSWER_WITHIN, both).await;
+            let both = tokio::time::timeout(scaled(ANSWER_WITHIN), both).await;
             let (ours, theirs) =
                 both.unwrap_or_else(|_| panic!("seed {seed}: no answer to {request:#?}"));
             assert!(

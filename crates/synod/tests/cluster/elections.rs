@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use synod_client::{Candidacy, Client, Error, SessionOptions, Stop};
 use synod_etcd_proto::synod::v1;
 use synod_etcd_proto::synod::v1::election_client::ElectionClient;
+use synod_testkit::scaled;
 
 /// Notes when it begins and when it is asked to end.
 const WORK: &str = r#"
@@ -116,7 +117,7 @@ fn what_an_election_refuses_and_how_it_ends() {
     assert_eq!(done.status.code(), Some(7), "{done:?}");
     let begun = Instant::now();
     assert!(run(&at, &["elect", "boss", "--", "true"]).status.success());
-    assert!(begun.elapsed() < Duration::from_secs(8), "the office was given back");
+    assert!(begun.elapsed() < scaled(Duration::from_secs(8)), "the office was given back");
     let refused = run(&at, &["elect", "boss", "--check", "ttl:5", "--", "true"]);
     assert!(String::from_utf8_lossy(&refused.stderr).contains("for services"), "{refused:?}");
 }
@@ -138,8 +139,10 @@ fn a_program_campaigns_proclaims_and_is_told_when_to_stop() {
 
         let better = Candidacy { priority: 1, preempts: true, ..Candidacy::default() };
         let other = second.stand("boss", better).await.expect("it stands");
-        let stop =
-            tokio::time::timeout(Duration::from_secs(10), leads.must_stop(first.kill_margin()));
+        let stop = tokio::time::timeout(
+            scaled(Duration::from_secs(10)),
+            leads.must_stop(first.kill_margin()),
+        );
         assert_eq!(stop.await.expect("in time"), Stop::Outranked("second".into()));
         let (won, resigned) = tokio::join!(other.campaign(), leads.resign());
         resigned.expect("it led");
@@ -156,7 +159,7 @@ fn a_program_campaigns_proclaims_and_is_told_when_to_stop() {
             let mut office = ElectionClient::new(cluster.channel(0));
             office.resign(resign).await.expect("it led");
         };
-        let deposed = tokio::time::timeout(Duration::from_secs(10), deposed);
+        let deposed = tokio::time::timeout(scaled(Duration::from_secs(10)), deposed);
         let (deposed, ()) = tokio::join!(deposed, taken);
         assert_eq!(deposed.expect("in time"), Stop::Deposed);
         let won = other.campaign().await.expect("elected again");
@@ -168,7 +171,8 @@ fn a_program_campaigns_proclaims_and_is_told_when_to_stop() {
         let third = client.open_session(SessionOptions::named("third")).await.expect("a session");
         let candidate = third.stand("boss", Candidacy::default()).await.expect("it stands");
         let within = Duration::from_secs(10);
-        let won = tokio::time::timeout(within, candidate.campaign()).await.expect("in time");
+        let won =
+            tokio::time::timeout(scaled(within), candidate.campaign()).await.expect("in time");
         drop(won.expect("elected"));
         candidate.withdraw().await.expect("withdrawn");
         third.close().await.expect("closed");

@@ -7,6 +7,7 @@ use common::load::{Load, check};
 use common::{Cluster, Mounted, block_on, flip_bits};
 use std::time::{Duration, Instant};
 use synod_etcd_proto::etcdserverpb as pb;
+use synod_testkit::scaled;
 
 /// A member that came back without its data takes its old place once it is in
 /// sync: three members, none a learner.
@@ -21,7 +22,7 @@ fn wait_all_vote(cluster: &Cluster) {
         if members.len() == 3 && members.iter().all(|m| !m.is_learner) {
             return;
         }
-        assert!(begun.elapsed() < Duration::from_secs(30), "{members:?}");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "{members:?}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -199,7 +200,7 @@ fn whole_data_are_not_set_aside_and_a_lost_majority_makes_no_new_cluster() {
     let waits = |cluster: &Cluster, node| {
         let begun = std::time::Instant::now();
         while !cluster.log(node).contains("restore a snapshot") {
-            assert!(begun.elapsed() < Duration::from_secs(30), "{}", cluster.log(node));
+            assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "{}", cluster.log(node));
             std::thread::sleep(Duration::from_millis(50));
         }
     };

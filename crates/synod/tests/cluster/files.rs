@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use synod_client::{Client, Error, Expect, FileEventKind, Session, SessionOptions, SetOptions};
+use synod_testkit::scaled;
 
 fn said(endpoints: &str, args: &[&str]) -> String {
     let output = run(endpoints, args);
@@ -142,7 +143,7 @@ fn a_paused_cache_tells_nothing_old() {
         assert_eq!(files.get("config").await.expect("a read"), None);
         let begun = Instant::now();
         files.set("config", "new").await.expect("written when the session is over");
-        assert!(begun.elapsed() < Duration::from_secs(12), "{:?}", begun.elapsed());
+        assert!(begun.elapsed() < scaled(Duration::from_secs(12)), "{:?}", begun.elapsed());
     });
     written_tx.send(()).expect("the reader");
     reader.join().expect("the reader");
@@ -239,7 +240,8 @@ fn events_tell_of_another_leader_and_go_on() {
     let files = session.files();
     let mut events = files.events("n");
     let mut next = || {
-        let next = async { tokio::time::timeout(Duration::from_secs(20), events.next()).await };
+        let next =
+            async { tokio::time::timeout(scaled(Duration::from_secs(20)), events.next()).await };
         runtime.block_on(next).expect("in time").expect("an event").kind()
     };
     runtime.block_on(files.set("n", "1")).expect("written");
@@ -272,7 +274,8 @@ fn events_from_a_leader_that_ends_tell_of_the_next() {
     let _on_a_runtime = runtime.enter();
     let mut events = session.files().events("n");
     let mut next = || {
-        let next = async { tokio::time::timeout(Duration::from_secs(20), events.next()).await };
+        let next =
+            async { tokio::time::timeout(scaled(Duration::from_secs(20)), events.next()).await };
         runtime.block_on(next).expect("in time").expect("an event").kind()
     };
     assert_eq!(next(), FileEventKind::Begun);
@@ -293,7 +296,11 @@ fn a_member_that_stands_still_is_passed_by() {
     let quick = |args: &[&str]| {
         let begun = Instant::now();
         said(&at, args);
-        assert!(begun.elapsed() < Duration::from_secs(3), "{args:?}: {:?}", begun.elapsed());
+        assert!(
+            begun.elapsed() < scaled(Duration::from_secs(3)),
+            "{args:?}: {:?}",
+            begun.elapsed()
+        );
     };
     quick(&["file", "get", "f"]);
     quick(&["session", "list"]);
@@ -352,7 +359,7 @@ impl Following {
     }
 
     fn line(&mut self) -> String {
-        self.lines.recv_timeout(Duration::from_secs(20)).expect("a line in time")
+        self.lines.recv_timeout(scaled(Duration::from_secs(20))).expect("a line in time")
     }
 }
 

@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use synod_base::Rng;
+use synod_testkit::scaled;
 
 const PATIENCE: Duration = Duration::from_secs(120);
 /// The longest pause between two starts, ms.
@@ -72,7 +73,7 @@ fn start_one(seed: u64) {
                             refused[n].store(true, Ordering::Relaxed);
                         }
                         let all = refused.iter().all(|refused| refused.load(Ordering::Relaxed));
-                        let late = begun.elapsed() > PATIENCE;
+                        let late = begun.elapsed() > scaled(PATIENCE);
                         over.fetch_or(all || late, Ordering::Relaxed);
                         assert!(!late, "seed {seed}: n{n} waits for the others");
                     }

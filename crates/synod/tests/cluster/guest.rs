@@ -5,6 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 /// Such a guest needs half a minute.
 const WITHIN: Duration = Duration::from_secs(180);
@@ -35,7 +36,7 @@ fn tasks_are_held_to_their_limits_by_version_2_of_the_groups() {
         .expect("the guest starts");
     let begun = Instant::now();
     while guest.try_wait().expect("wait").is_none() {
-        if begun.elapsed() > WITHIN {
+        if begun.elapsed() > scaled(WITHIN) {
             // It has processes of its own, which would stay.
             let _ = Command::new("kill").args(["-9", "--", &format!("-{}", guest.id())]).status();
         }

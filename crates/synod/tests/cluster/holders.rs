@@ -6,6 +6,7 @@ use crate::common;
 use common::Cluster;
 use common::shell::{from_a_shell, run, synod, text, until};
 use std::io::{BufRead, BufReader, Write};
+use synod_testkit::scaled;
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -56,7 +57,7 @@ impl Drop for Process {
 
 fn code(process: &mut Process) -> Option<i32> {
     let begun = Instant::now();
-    while begun.elapsed() < Duration::from_secs(20) {
+    while begun.elapsed() < scaled(Duration::from_secs(20)) {
         if let Some(status) = process.0.try_wait().expect("a child") {
             return status.code();
         }

@@ -6,6 +6,7 @@ use common::{Cluster, output};
 use serde_json::Value;
 use std::path::Path;
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 /// A command at any node of the cluster that runs.
 fn job(cluster: &Cluster, args: &[&str]) -> (bool, String, String) {
@@ -38,7 +39,10 @@ fn runs_elsewhere(cluster: &Cluster, name: &str, than: Option<usize>, within: u6
         {
             return node;
         }
-        assert!(begun.elapsed() < Duration::from_secs(within), "{name} does not run: {record}");
+        assert!(
+            begun.elapsed() < scaled(Duration::from_secs(within)),
+            "{name} does not run: {record}"
+        );
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -48,7 +52,7 @@ fn says_only(cluster: &Cluster, name: &str, wanted: &str) {
     let begun = Instant::now();
     loop {
         match done(cluster, &["logs", name]) {
-            said if said.is_empty() && begun.elapsed() < Duration::from_secs(10) => {
+            said if said.is_empty() && begun.elapsed() < scaled(Duration::from_secs(10)) => {
                 std::thread::sleep(Duration::from_millis(20));
             }
             said => return assert_eq!(said, wanted),
@@ -71,7 +75,7 @@ fn until_nodes_offer(cluster: &Cluster, count: usize) {
         if offers.count() == count {
             return;
         }
-        assert!(begun.elapsed() < Duration::from_secs(30), "not all nodes take jobs");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "not all nodes take jobs");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -222,7 +226,7 @@ fn a_program_holds_resources_without_a_job() {
         .expect("it starts");
     let begun = Instant::now();
     while !file.exists() {
-        assert!(begun.elapsed() < Duration::from_secs(10), "it holds nothing");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(10)), "it holds nothing");
         std::thread::sleep(Duration::from_millis(20));
     }
     let told = done(&cluster, &["plan", "--gpus", "1", "--command", "true"]);
@@ -318,7 +322,7 @@ fn work_of_a_lost_node_runs_elsewhere_and_never_twice_at_once() {
     done(&cluster, &["stop", "long"]);
     let begun = Instant::now();
     while task(&cluster, "long")["state"]["end"]["why"] != "stopped" {
-        assert!(begun.elapsed() < Duration::from_secs(10), "n{third}: it is not stopped");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(10)), "n{third}: it is not stopped");
         std::thread::sleep(Duration::from_millis(20));
     }
     for run in std::fs::read_to_string(&file).expect("numbers").lines() {
@@ -353,7 +357,7 @@ fn a_task_outlives_a_pause_of_its_node() {
         while since.elapsed() < Duration::from_secs(3) {
             let record = task(&cluster, "long");
             assert!(record["state"]["state"] != "ended", "it has ended for good: {record}");
-            assert!(begun.elapsed() < Duration::from_secs(20), "it does not run: {record}");
+            assert!(begun.elapsed() < scaled(Duration::from_secs(20)), "it does not run: {record}");
             if !lives() || record["state"]["state"] != "running" {
                 since = Instant::now();
             }

@@ -4,6 +4,7 @@ use crate::common::{free_ports, output, peers};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -165,7 +166,7 @@ fn the_same_flags_let_the_same_callers_in() {
             let begun = Instant::now();
             while !server.ctl(dir, "ann", "", &["put", "a", "1"]).0 {
                 assert!(
-                    begun.elapsed() < PATIENCE,
+                    begun.elapsed() < scaled(PATIENCE),
                     "{:?}",
                     server.ctl(dir, "ann", "", &["get", "a"])
                 );

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 use synod_client::{Client, InstanceRecord, SessionOptions};
+use synod_testkit::scaled;
 
 const LINKS: [(usize, usize); 3] = [(0, 1), (1, 2), (2, 0)];
 /// An echo that stays out tells of the cut; then all goes by way of the third.
@@ -36,7 +37,7 @@ fn transactions_over_cells_do_without_a_link() {
                 let done = run(&cluster.endpoint(node), &args);
                 slowest = slowest.max(at.elapsed());
                 assert!(done.status.success(), "{a}-{b} cut, at {node}: {}", text(&done.stderr));
-                assert!(at.elapsed() < SETTLED_WITHIN, "{a}-{b} cut: {:?}", at.elapsed());
+                assert!(at.elapsed() < scaled(SETTLED_WITHIN), "{a}-{b} cut: {:?}", at.elapsed());
                 let got = run(&cluster.endpoint(node), &["get", "/orders/x"]);
                 assert_eq!(text(&got.stdout).trim(), value);
             }
@@ -81,7 +82,7 @@ fn tasks_do_not_run_again_because_of_a_link() {
             if told.contains("done") {
                 break;
             }
-            assert!(healed.elapsed() < Duration::from_secs(30), "it does not end: {told}");
+            assert!(healed.elapsed() < scaled(Duration::from_secs(30)), "it does not end: {told}");
             std::thread::sleep(Duration::from_millis(200));
         }
         number += 1;

@@ -16,6 +16,7 @@ use synod_client::{
 };
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::lease_client::LeaseClient;
+use synod_testkit::scaled;
 
 /// Signals a process group: the command and all that it started.
 fn signal_group(leader: u32, name: &str) {
@@ -76,7 +77,7 @@ fn the_command_runs_while_the_lock_is_held() {
     assert!(held.0.wait().expect("its end").success());
     let begun = Instant::now();
     assert!(run(&at, &["lock", "l", "--", "true"]).status.success());
-    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < scaled(Duration::from_secs(10)), "{:?}", begun.elapsed());
     assert!(text(&run(&at, &["lock", "l", "--show"]).stdout).contains("free"));
 }
 
@@ -433,7 +434,8 @@ fn a_place_that_was_given_up_without_a_quorum_is_free_later() {
     let lock = runtime.block_on(holder.lock("l")).expect("the lock");
     let waiting = runtime.spawn(async move {
         // Long enough for its call to end at a member that knows of no leader.
-        let given_up = tokio::time::timeout(Duration::from_secs(20), waiter.lock("l")).await;
+        let given_up =
+            tokio::time::timeout(scaled(Duration::from_secs(20)), waiter.lock("l")).await;
         assert!(given_up.is_err());
         waiter
     });
@@ -523,6 +525,6 @@ fn a_holder_hears_that_its_lock_was_taken_from_it() {
     });
     assert!(soon(&again, Duration::from_secs(5)));
     let doubt = session.closer_than(Duration::ZERO);
-    let doubt = async { tokio::time::timeout(Duration::from_secs(9), doubt).await };
+    let doubt = async { tokio::time::timeout(scaled(Duration::from_secs(9)), doubt).await };
     runtime.block_on(doubt).expect("by the next renewal");
 }

@@ -12,6 +12,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 const SYNOD: &str = env!("CARGO_BIN_EXE_synod");
 
@@ -290,7 +291,7 @@ pub fn until_runs(cluster: &Cluster) -> usize {
         if let Some(busy) = (0..3).find(runs) {
             return busy;
         }
-        assert!(begun.elapsed() < Duration::from_secs(30), "nothing runs: {keys:?}");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "nothing runs: {keys:?}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }

@@ -7,6 +7,7 @@ use crate::{common, mapreduce::until_runs};
 use common::Cluster;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 /// What each map does beside its work. `node` is the one that it runs on; `OUT` is the job's folder, where the
 /// maps leave their lines.
@@ -115,7 +116,7 @@ fn workers_killed_under_a_map_and_under_the_reducer_change_no_byte() {
     for kind in ["map", "reduce"] {
         let (begun, before) = (Instant::now(), workers.len());
         while workers.len() == before {
-            assert!(begun.elapsed() < Duration::from_secs(60), "no {kind} has begun");
+            assert!(begun.elapsed() < scaled(Duration::from_secs(60)), "no {kind} has begun");
             std::thread::sleep(Duration::from_millis(50));
             let busy = std::fs::read_to_string(at.join(kind).join("node")).unwrap_or_default();
             workers.retain(|(name, _)| format!("{name}\n") != busy);

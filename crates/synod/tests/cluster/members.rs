@@ -15,6 +15,7 @@ use synod_client::{Change, Client, SessionOptions};
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::synod::v1;
 use synod_etcd_proto::synod::v1::lock_client::LockClient;
+use synod_testkit::scaled;
 
 fn ctl(program: &Path, endpoints: &str, args: &[&str]) -> (bool, String) {
     let mut all = vec!["--endpoints", endpoints];
@@ -31,7 +32,7 @@ fn until(program: &Path, endpoints: &str, args: &[&str]) {
         if ok {
             return;
         }
-        assert!(begun.elapsed() < Duration::from_secs(30), "{args:?}: {text}");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "{args:?}: {text}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -67,7 +68,7 @@ fn a_learner_joins_is_promoted_and_removed() {
         // A learner has the data, and answers only for itself.
         let begun = Instant::now();
         while local(&cluster, new, "before").is_none() {
-            assert!(begun.elapsed() < Duration::from_secs(20), "the learner got no data");
+            assert!(begun.elapsed() < scaled(Duration::from_secs(20)), "the learner got no data");
             std::thread::sleep(Duration::from_millis(20));
         }
         let alone = cluster.endpoint(new);
@@ -163,7 +164,7 @@ fn a_returning_member_elects_those_who_got_a_vote_meanwhile() {
     }
     let begun = Instant::now();
     while joined.iter().any(|&new| local(&cluster, new, "before").is_none()) {
-        assert!(begun.elapsed() < Duration::from_secs(20), "the new ones got no data");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(20)), "the new ones got no data");
         std::thread::sleep(Duration::from_millis(20));
     }
     cluster.kill(0);

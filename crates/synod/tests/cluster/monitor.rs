@@ -7,6 +7,7 @@ use common::http::{http, http_with};
 use serde_json::Value;
 use std::process::Command;
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 /// Quick scrapes, so that nobody waits long.
 const SETTINGS: [&str; 4] = ["--monitor-scrape-ms", "200", "--monitor-sync-ms", "200"];
@@ -32,7 +33,7 @@ fn until(cluster: &Cluster, node: usize, query: &str, wanted: f64) {
             return;
         }
         assert!(
-            begun.elapsed() < Duration::from_secs(20),
+            begun.elapsed() < scaled(Duration::from_secs(20)),
             "n{node}: {query} is {got:?}, not {wanted}"
         );
         std::thread::sleep(Duration::from_millis(100));
@@ -66,7 +67,7 @@ fn every_node_sees_all_and_answers_without_a_quorum() {
         if targets.lines().filter(|l| l.starts_with("up ")).count() == 3 {
             break;
         }
-        assert!(begun.elapsed() < Duration::from_secs(20), "{targets}");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(20)), "{targets}");
         std::thread::sleep(Duration::from_millis(100));
     }
     let (_, ready) = http(&cluster.endpoint(0), "GET", "/-/ready", "");
@@ -101,7 +102,7 @@ fn series_outlive_a_kill_but_for_what_was_not_synced() {
     let count = "count_over_time(up[10m])";
     let mut before = 0.0;
     while before < 15.0 {
-        assert!(begun.elapsed() < Duration::from_secs(30), "{before} samples");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "{before} samples");
         std::thread::sleep(Duration::from_millis(100));
         before = ask(&cluster, 0, count).unwrap_or(0.0);
     }
@@ -111,7 +112,7 @@ fn series_outlive_a_kill_but_for_what_was_not_synced() {
     // 200 ms without a sync, a scrape every 200 ms; a busy machine may take longer.
     let mut after = None;
     while after.is_none() {
-        assert!(begun.elapsed() < Duration::from_secs(60), "the log is not back");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(60)), "the log is not back");
         std::thread::sleep(Duration::from_millis(20));
         after = ask(&cluster, 0, count);
     }
@@ -151,7 +152,7 @@ fn blocks_outlive_kills_at_any_moment() {
         cluster.wait_node(0);
     }
     while written() == 0 || ask(&cluster, 0, seconds).is_none() {
-        assert!(begun.elapsed() < Duration::from_secs(120), "no blocks");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(120)), "no blocks");
         std::thread::sleep(Duration::from_millis(50));
     }
     let after = ask(&cluster, 0, seconds).unwrap_or(0.0);

@@ -14,6 +14,7 @@ use synod_base::Rng;
 use synod_client::{Candidacy, Client, SessionOptions};
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::v3lockpb;
+use synod_testkit::scaled;
 
 /// Far above what an election takes, and far below a time-out of the kernel's.
 const GAP_MAX: Duration = Duration::from_secs(10);
@@ -23,7 +24,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 fn within(limit: Duration, what: &str, mut done: impl FnMut() -> bool) -> Duration {
     let begun = Instant::now();
     while !done() {
-        assert!(begun.elapsed() < limit, "{what}: not within {limit:?}");
+        assert!(begun.elapsed() < scaled(limit), "{what}: not within {limit:?}");
         std::thread::sleep(Duration::from_millis(10));
     }
     begun.elapsed()
@@ -340,6 +341,6 @@ fn who_waits_at_a_member_that_is_cut_off_goes_on_at_another() {
             observes.await.expect("the task");
             waits.await.expect("the task").expect_err("it knows no other member");
         };
-        tokio::time::timeout(limit, done).await.expect("while the partition lasts");
+        tokio::time::timeout(scaled(limit), done).await.expect("while the partition lasts");
     });
 }

@@ -9,6 +9,7 @@ use serde_json::Value;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Quick scrapes, so that nobody waits long.
@@ -48,7 +49,7 @@ impl Prometheus {
             || http(&server.address, "GET", "/-/ready", "").0 != 200
         {
             let log = || std::fs::read_to_string(server.dir.path().join("log")).unwrap_or_default();
-            assert!(begun.elapsed() < PATIENCE, "prometheus is not ready: {}", log());
+            assert!(begun.elapsed() < scaled(PATIENCE), "prometheus is not ready: {}", log());
             std::thread::sleep(Duration::from_millis(50));
         }
         server
@@ -78,7 +79,7 @@ pub fn until(address: &str, query: &str, wanted: &str) {
         if value.as_deref() == Some(wanted) {
             return;
         }
-        assert!(begun.elapsed() < PATIENCE, "{query} is not {wanted}: {answer}");
+        assert!(begun.elapsed() < scaled(PATIENCE), "{query} is not {wanted}: {answer}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -154,7 +155,7 @@ fn synod_scrapes_and_writes_to_a_real_prometheus() {
     cluster.signal(0, "-HUP");
     let begun = Instant::now();
     while !cluster.log(0).contains("the monitor's configuration stays as it was") {
-        assert!(begun.elapsed() < PATIENCE, "{}", cluster.log(0));
+        assert!(begun.elapsed() < scaled(PATIENCE), "{}", cluster.log(0));
         std::thread::sleep(Duration::from_millis(50));
     }
     until(&node, "count(up{job=\"other\"} == 1)", "1");
@@ -272,7 +273,7 @@ fn a_query_asks_all_nodes_and_says_which_did_not_answer() {
         if value.is_none() && warnings.contains("node n0") && warnings.contains("did not answer") {
             break;
         }
-        assert!(begun.elapsed() < PATIENCE, "{answer}");
+        assert!(begun.elapsed() < scaled(PATIENCE), "{answer}");
         std::thread::sleep(Duration::from_millis(100));
     }
     let told = Command::new(env!("CARGO_BIN_EXE_synod"))

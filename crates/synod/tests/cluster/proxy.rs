@@ -9,6 +9,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 /// Answers every GET with its name, and keeps connections.
 const WEB: &str = "
@@ -117,7 +118,7 @@ fn a_member_that_stands_still_does_not_hide_what_changes() {
     let (_a, begun) = (instance(&others, "a", ports[0]), Instant::now());
     until("the instance", known);
     // A connection's own signs of life would take more than twice as long to be missed.
-    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < scaled(Duration::from_secs(10)), "{:?}", begun.elapsed());
     cluster.signal(0, "-CONT");
 }
 

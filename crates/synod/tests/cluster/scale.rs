@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_client::{Client, Error, Lock, LockOptions, Session, SessionOptions, Wait};
 use synod_etcd_proto::etcdserverpb as pb;
+use synod_testkit::scaled;
 use tokio::task::JoinSet;
 
 const SESSIONS: usize = 1_000;
@@ -180,7 +181,7 @@ fn idle_connections_do_not_take_what_the_log_needs() {
         if let Some(count) = page.lines().find_map(|line| line.strip_prefix(name)) {
             break count.parse::<f64>().expect("a number");
         }
-        assert!(begun.elapsed() < Duration::from_secs(20), "no page of metrics: {page}");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(20)), "no page of metrics: {page}");
     };
     assert!(refused > 0.0, "some connections were too many");
 }

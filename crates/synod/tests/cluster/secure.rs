@@ -5,6 +5,7 @@ use crate::prometheus::{Prometheus, until};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -53,7 +54,7 @@ impl Secure {
         let secure = Secure { address, zookeeper, dir, node };
         let begun = Instant::now();
         while !secure.own(&["put", "a", "1"]).0 {
-            assert!(begun.elapsed() < PATIENCE, "{:?}", secure.own(&["get", "a"]));
+            assert!(begun.elapsed() < scaled(PATIENCE), "{:?}", secure.own(&["get", "a"]));
             std::thread::sleep(Duration::from_millis(50));
         }
         assert!(secure.own(&["certificate", "root"]).0);
@@ -162,7 +163,7 @@ fn the_python_client_and_prometheus_are_users() {
     let ask = |user: &str| output(Path::new("curl"), &["-s", "--cacert", &ca, "-u", user, &page]).1;
     let begun = Instant::now();
     while !ask("graf:graf").contains("\"from\":\"real\"") {
-        assert!(begun.elapsed() < PATIENCE, "{}", ask("graf:graf"));
+        assert!(begun.elapsed() < scaled(PATIENCE), "{}", ask("graf:graf"));
         std::thread::sleep(Duration::from_millis(100));
     }
     assert!(ask("prom:prom").contains("permission denied"), "{}", ask("prom:prom"));

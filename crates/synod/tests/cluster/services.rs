@@ -14,6 +14,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use synod_etcd_proto::synod::v1;
 use synod_etcd_proto::synod::v1::lock_client::LockClient;
+use synod_testkit::scaled;
 
 /// An agent whose instance is healthy while its file is there, and which notes
 /// what becomes of it in a log that all agents share.
@@ -59,7 +60,7 @@ impl Drop for Agent {
         let term = Command::new("kill").args(["-TERM", &self.child.id().to_string()]).status();
         if term.is_ok_and(|s| s.success()) {
             let begun = Instant::now();
-            while begun.elapsed() < Duration::from_secs(10) {
+            while begun.elapsed() < scaled(Duration::from_secs(10)) {
                 if self.child.try_wait().is_ok_and(|s| s.is_some()) {
                     return;
                 }
@@ -255,7 +256,7 @@ fn an_instance_that_reports_itself() {
     beat(20, "healthy");
     let begun = Instant::now();
     until("its silence", || with(&at, "failing: its reports have stopped") == ["a"]);
-    assert!(begun.elapsed() < Duration::from_secs(20), "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < scaled(Duration::from_secs(20)), "{:?}", begun.elapsed());
     let stranger = run(&at, &["service", "report", "web", "--instance", "x", "healthy"]);
     assert!(text(&stranger.stderr).contains("no instance"), "{stranger:?}");
 }
@@ -319,7 +320,7 @@ fn an_instance_is_there_once_and_a_service_has_one_mode() {
         let done = run(&at, &all);
         assert_eq!(done.status.code(), Some(1), "{done:?}");
         assert!(text(&done.stderr).contains(why), "{done:?}");
-        assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+        assert!(begun.elapsed() < scaled(Duration::from_secs(5)), "{:?}", begun.elapsed());
     };
     refused(&["a", "--", "sleep", "60"], "is this instance");
     refused(
@@ -371,7 +372,7 @@ fn a_handover_leaves_no_hole() {
     a.kill();
     let begun = Instant::now();
     until("b", || active(&at).as_deref() == Some("b"));
-    assert!(begun.elapsed() < Duration::from_millis(3_500), "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < scaled(Duration::from_millis(3_500)), "{:?}", begun.elapsed());
 }
 
 /// What is no answer has another exit code than the answer no, and comes in time.
@@ -382,7 +383,11 @@ fn a_cluster_without_a_quorum_is_not_a_service_without_an_instance() {
     let code = |args: &[&str]| {
         let begun = Instant::now();
         let done = run(&at, args).status.code();
-        assert!(begun.elapsed() < Duration::from_secs(9), "{args:?}: {:?}", begun.elapsed());
+        assert!(
+            begun.elapsed() < scaled(Duration::from_secs(9)),
+            "{args:?}: {:?}",
+            begun.elapsed()
+        );
         done
     };
     assert_eq!(code(&["service", "health", "web"]), Some(1));
@@ -419,7 +424,7 @@ fn a_silence_is_believed_at_once_and_reasons_are_kept_up_to_date() {
     }
     let begun = Instant::now();
     until("its silence", || with(&at, "failing: its reports have stopped") == ["a"]);
-    assert!(begun.elapsed() < Duration::from_millis(2_500), "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < scaled(Duration::from_millis(2_500)), "{:?}", begun.elapsed());
     report(Err("ill"));
     until("its reason", || with(&at, "failing: it reports: ill") == ["a"]);
     report(Err("disk full"));
@@ -603,7 +608,7 @@ fn an_instance_that_is_deposed_while_it_ends_is_killed_at_once() {
     block_on(async { LockClient::new(cluster.channel(0)).release(release).await.expect("free") });
     until("its end", || !is_alive(process));
     // The time that it would have had otherwise is five seconds.
-    assert!(asked.elapsed() < Duration::from_millis(4_500), "{:?}", asked.elapsed());
+    assert!(asked.elapsed() < scaled(Duration::from_millis(4_500)), "{:?}", asked.elapsed());
     moving.wait().expect("its end");
 }
 

@@ -8,6 +8,7 @@ use serde_json::Value;
 use std::io::Write;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use synod_testkit::scaled;
 
 const SETTINGS: [&str; 6] =
     ["--monitor-scrape-ms", "200", "--slow-request-ms", "150", "--log-format", "json"];
@@ -93,7 +94,7 @@ fn a_slow_request_is_found_again() {
             if let Some(found) = all.into_iter().find(|(_, e)| e["labels"]["trace_id"] == TRACE) {
                 break found;
             }
-            assert!(waited.elapsed() < PATIENCE, "n{node} has no exemplar of it");
+            assert!(waited.elapsed() < scaled(PATIENCE), "n{node} has no exemplar of it");
             std::thread::sleep(Duration::from_millis(100));
         };
         assert_eq!(series["node"], cluster.nodes[leader].name, "{series}");

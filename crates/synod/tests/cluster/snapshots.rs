@@ -9,6 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
+use synod_testkit::scaled;
 use tonic::transport::Channel;
 
 fn synod(args: &[&str]) -> (bool, String, String) {
@@ -145,7 +146,7 @@ fn goes_on(file: &str, dir: &str, before: &Value, lease: &str) {
     let _node = Process(node.expect("it starts"));
     let begun = Instant::now();
     while !synod(&["get", "k/0", "--endpoints", &at]).0 {
-        assert!(begun.elapsed() < Duration::from_secs(30), "it does not answer");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "it does not answer");
         std::thread::sleep(Duration::from_millis(100));
     }
     assert_eq!(pairs(&at, &[]), *before, "every revision and version is etcd's");
@@ -231,7 +232,7 @@ fn keys_are_mirrored_from_an_etcd() {
         let begun = Instant::now();
         let count = ["get", "--prefix", &prefix, "--count", "--endpoints", &cluster.endpoint(0)];
         let mut told = String::new();
-        while told != "19\n" && begun.elapsed() < Duration::from_secs(30) {
+        while told != "19\n" && begun.elapsed() < scaled(Duration::from_secs(30)) {
             std::thread::sleep(Duration::from_millis(100));
             told = synod(&count).1;
         }

@@ -10,6 +10,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 fn synod(args: &[&str]) -> (bool, String, String) {
     output(Path::new(env!("CARGO_BIN_EXE_synod")), args)
@@ -55,7 +56,11 @@ impl Alone {
     fn until(&self, text: &str) {
         let begun = Instant::now();
         while !self.log().contains(text) {
-            assert!(begun.elapsed() < Duration::from_secs(30), "no {text:?} in:\n{}", self.log());
+            assert!(
+                begun.elapsed() < scaled(Duration::from_secs(30)),
+                "no {text:?} in:\n{}",
+                self.log()
+            );
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -84,7 +89,7 @@ fn word(socket: &UnixDatagram) -> io::Result<String> {
 
 /// A supervisor hears when the doors are open and when they close, each once.
 fn supervise(how: &str, socket: &UnixDatagram, name: &str) {
-    socket.set_read_timeout(Some(Duration::from_secs(30))).expect("a time-out");
+    socket.set_read_timeout(Some(scaled(Duration::from_secs(30)))).expect("a time-out");
     let mut node = Alone::start(how, &[], &[("NOTIFY_SOCKET", name)]);
     assert_eq!(word(socket).expect(how), "READY=1");
     let endpoint = format!("127.0.0.1:{}", node.client);

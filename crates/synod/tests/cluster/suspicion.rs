@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use synod_client::{Client, InstanceRecord, ServiceMode};
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::lease_client::LeaseClient;
+use synod_testkit::scaled;
 
 fn synod(at: &str, args: &[&str]) -> (bool, String, String) {
     let all = [args, &["--endpoints", at]].concat();
@@ -20,7 +21,7 @@ fn synod(at: &str, args: &[&str]) -> (bool, String, String) {
 fn within(limit: Duration, what: &str, mut done: impl FnMut() -> bool) -> Duration {
     let begun = Instant::now();
     while !done() {
-        assert!(begun.elapsed() < limit, "{what}: not within {limit:?}");
+        assert!(begun.elapsed() < scaled(limit), "{what}: not within {limit:?}");
         std::thread::sleep(Duration::from_millis(20));
     }
     begun.elapsed()

@@ -11,6 +11,7 @@ use synod_door_etcd::{Etcd, EtcdConfig};
 use synod_host::{ClusterState, Config, Handle};
 use synod_http::{Front, Limits, Serving};
 use synod_services::login::LoginConfig;
+use synod_testkit::scaled;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -165,7 +166,7 @@ impl Node {
 pub async fn until<F: Future<Output = bool>>(what: &str, mut is: impl FnMut() -> F) {
     let begun = Instant::now();
     while !is().await {
-        assert!(begun.elapsed() < Duration::from_secs(30), "waited in vain for {what}");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "waited in vain for {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

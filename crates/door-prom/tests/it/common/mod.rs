@@ -12,6 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use synod_door_prom::{Monitor, Settings, Surroundings};
+use synod_testkit::scaled;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
@@ -102,7 +103,7 @@ impl Fixture {
             if found == wanted {
                 return;
             }
-            assert!(begun.elapsed() < PATIENCE, "{query}: {found:?}, wanted {wanted:?}");
+            assert!(begun.elapsed() < scaled(PATIENCE), "{query}: {found:?}, wanted {wanted:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -129,7 +130,7 @@ pub fn start_with(dir: &Path, around: Surroundings, change: impl FnOnce(&mut Set
     let monitor = Monitor::start(settings, around).expect("it starts");
     let begun = Instant::now();
     while !monitor.is_ready() {
-        assert!(begun.elapsed() < PATIENCE, "the log is not back");
+        assert!(begun.elapsed() < scaled(PATIENCE), "the log is not back");
         std::thread::sleep(Duration::from_millis(5));
     }
     monitor

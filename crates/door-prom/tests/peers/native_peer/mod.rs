@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use synod_door_prom::{Monitor, Settings, Surroundings};
+use synod_testkit::scaled;
 
 /// Between two samples, ms.
 const BASE_STEP: i64 = 15_000;
@@ -245,7 +246,7 @@ pub fn begin(dir: &Path) -> Monitor {
 fn until(what: &str, mut done: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !done() {
-        assert!(begun.elapsed() < Duration::from_secs(30), "not yet: {what}");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "not yet: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -282,7 +283,7 @@ pub async fn leaves_the_head(monitor: &Monitor, until: i64) {
         if oldest >= until {
             return;
         }
-        assert!(begun.elapsed() < Duration::from_secs(30), "no blocks: {oldest}");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "no blocks: {oldest}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -353,7 +354,7 @@ impl Prometheus {
             if ready && ended.is_none() {
                 return;
             }
-            if ended.is_some() || begun.elapsed() > Duration::from_secs(30) {
+            if ended.is_some() || begun.elapsed() > scaled(Duration::from_secs(30)) {
                 let log = std::fs::read_to_string(self.dir.path().join("log"));
                 panic!("prometheus is not ready: {ended:?}: {}", log.unwrap_or_default());
             }
@@ -394,7 +395,7 @@ impl Prometheus {
     /// HTTP/1.0: an answer ends where the connection ends.
     fn send(&self, method: &str, path: &str, kind: &str, body: &[u8]) -> std::io::Result<String> {
         let mut connection = TcpStream::connect(("127.0.0.1", self.port))?;
-        connection.set_read_timeout(Some(Duration::from_secs(20)))?;
+        connection.set_read_timeout(Some(scaled(Duration::from_secs(20))))?;
         let length = body.len();
         let head = format!(
             "{method} {path} HTTP/1.0\r\nHost: 127.0.0.1\r\n{kind}Content-Length: {length}\r\n\r\n"

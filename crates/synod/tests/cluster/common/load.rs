@@ -10,6 +10,7 @@ use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
 use synod_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use synod_sim::check::linear::{Kind, Op, is_linearizable};
+use synod_testkit::scaled;
 use tonic::transport::Channel;
 
 const KEYS: u64 = 8;
@@ -100,7 +101,7 @@ impl Load {
     pub fn wait_writes(&self, count: u64) {
         let (from, begun) = (self.acknowledged(), Instant::now());
         while self.acknowledged() < from + count {
-            assert!(begun.elapsed() < Duration::from_secs(60), "writes do not go on");
+            assert!(begun.elapsed() < scaled(Duration::from_secs(60)), "writes do not go on");
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -181,7 +182,7 @@ pub fn hash(cluster: &Cluster, i: usize, revision: i64) -> u32 {
         match answer {
             Ok(answer) => return answer.into_inner().hash,
             // It may not have applied so far yet.
-            Err(e) => assert!(begun.elapsed() < Duration::from_secs(10), "{e}"),
+            Err(e) => assert!(begun.elapsed() < scaled(Duration::from_secs(10)), "{e}"),
         }
         std::thread::sleep(Duration::from_millis(50));
     }

@@ -9,16 +9,17 @@ pub mod postgres;
 pub mod shell;
 pub mod wire;
 
+pub use synod_testkit::free_ports;
+
 use net::Net;
 use std::fs::File;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
 use synod_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use synod_testkit::scaled;
 use tonic::transport::{Channel, Endpoint};
 use wire::Wire;
 
@@ -48,32 +49,6 @@ pub struct Cluster {
     /// How they speak with each other: `http` or `https`.
     pub peer_scheme: &'static str,
     dir: tempfile::TempDir,
-}
-
-/// Ports that were free a moment ago, no two alike. They are below those that
-/// the kernel gives to outgoing connections: one of these could take a server's
-/// port before the server does, even by connecting to itself. `TEST_PORTS=15000-18999` in the
-/// environment names others, for those who share a machine.
-pub fn free_ports(count: usize) -> Vec<u16> {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let (first, last) = match std::env::var("TEST_PORTS") {
-        Ok(range) => {
-            let (first, last) = range.split_once('-').expect("TEST_PORTS=FIRST-LAST");
-            (first.parse().expect("a port"), last.parse().expect("a port"))
-        }
-        Err(_) => (10_240_u32, 32_239_u32),
-    };
-    let range = last - first + 1;
-    let own = std::process::id().wrapping_mul(101);
-    let mut ports = Vec::new();
-    while ports.len() < count {
-        let step = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = (first + own.wrapping_add(step) % range) as u16;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            ports.push(port);
-        }
-    }
-    ports
 }
 
 /// How long a test disturbs what it tests: `SYNOD_FAULT_S` makes it longer.
@@ -260,7 +235,7 @@ impl Cluster {
     /// Waits for a process that is expected to end by itself.
     pub fn wait_end(&mut self, i: usize, within: Duration) -> bool {
         let begun = Instant::now();
-        while begun.elapsed() < within {
+        while begun.elapsed() < scaled(within) {
             let child = self.nodes[i].child.as_mut().expect("running");
             if child.try_wait().expect("wait").is_some() {
                 self.nodes[i].child = None;
@@ -313,11 +288,15 @@ impl Cluster {
             loop {
                 let mut client = MaintenanceClient::new(self.channel(i));
                 let status = client.status(pb::StatusRequest {});
-                let status = tokio::time::timeout(Duration::from_secs(5), status).await;
+                let status = tokio::time::timeout(scaled(Duration::from_secs(5)), status).await;
                 if status.is_ok_and(|s| s.is_ok_and(|s| s.into_inner().leader != 0)) {
                     return;
                 }
-                assert!(begun.elapsed() < Duration::from_secs(60), "not ready:\n{}", self.log(i));
+                assert!(
+                    begun.elapsed() < scaled(Duration::from_secs(60)),
+                    "not ready:\n{}",
+                    self.log(i)
+                );
                 tokio::time::sleep(Duration::from_millis(30)).await;
             }
         });
@@ -345,7 +324,7 @@ impl Cluster {
             if let Some(i) = found {
                 return i;
             }
-            assert!(begun.elapsed() < Duration::from_secs(30), "no leader");
+            assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "no leader");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -449,7 +428,7 @@ impl Etcd {
             if KvClient::new(channel.clone()).range(get).await.is_ok() {
                 return channel;
             }
-            assert!(begun.elapsed() < Duration::from_secs(30), "etcd does not answer");
+            assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "etcd does not answer");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }

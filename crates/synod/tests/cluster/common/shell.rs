@@ -2,7 +2,8 @@
 
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
+
+pub use synod_testkit::wait_until as until;
 
 /// Signals do what they do to a program that a shell starts in the foreground, however
 /// the tests were started: what was ignored then (`nohup`, `&`) would be so here.
@@ -37,13 +38,4 @@ pub fn run(endpoints: &str, args: &[&str]) -> Output {
 /// What was said.
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
-}
-
-/// Waits until it is so.
-pub fn until(what: &str, mut is: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !is() {
-        assert!(begun.elapsed() < Duration::from_secs(30), "waited in vain for {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
 use synod_etcd_proto::etcdserverpb::watch_client::WatchClient;
+use synod_testkit::scaled;
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::Runtime;
 use tokio_stream::StreamExt;
@@ -409,7 +410,7 @@ impl Scene {
             let worst = all.find(|one| !is_busy(one)).map(Value::to_string).unwrap_or_default();
             let is_named =
                 worst.contains(case.place) && case.causes.iter().any(|word| worst.contains(word));
-            if is_named || begun.elapsed() > PATIENCE {
+            if is_named || begun.elapsed() > scaled(PATIENCE) {
                 return (is_named, found);
             }
             std::thread::sleep(Duration::from_secs(2));

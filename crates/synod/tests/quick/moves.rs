@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use synod_client::{Access, Client};
+use synod_testkit::scaled;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -94,7 +95,7 @@ impl Three {
     fn until(&self, what: &str, is: impl Fn() -> bool) {
         let begun = Instant::now();
         while !is() {
-            assert!(begun.elapsed() < PATIENCE, "waited in vain for {what}");
+            assert!(begun.elapsed() < scaled(PATIENCE), "waited in vain for {what}");
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -108,7 +109,7 @@ fn write_on(client: Client, prefix: &'static str, stop: Arc<AtomicBool>) -> Writ
             let begun = Instant::now();
             // Whoever loses his node asks another.
             while client.put(&format!("{prefix}{count:06}"), "x", 0).await.is_err() {
-                assert!(begun.elapsed() < PATIENCE, "nobody answers");
+                assert!(begun.elapsed() < scaled(PATIENCE), "nobody answers");
             }
             longest = longest.max(begun.elapsed());
             count += 1;

@@ -5,6 +5,7 @@ use crate::common::{Cluster, free_ports};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
+use synod_testkit::scaled;
 
 /// Builds a message.
 #[derive(Default)]
@@ -91,7 +92,7 @@ impl Client {
     /// Begins a session, or goes on with one.
     fn connect(at: &str, session: i64, password: &[u8]) -> Client {
         let stream = TcpStream::connect(at).expect("it listens");
-        stream.set_read_timeout(Some(Duration::from_secs(20))).expect("set");
+        stream.set_read_timeout(Some(scaled(Duration::from_secs(20)))).expect("set");
         let mut client = Client { stream, session: 0, password: Vec::new() };
         let hello = Message::default().int(0).long(0).int(6_000).long(session);
         client.send(hello.int(password.len() as i32).bytes(password).bytes(&[0]));

@@ -5,6 +5,7 @@ use crate::common::{etcdctl, free_ports, output};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -115,7 +116,7 @@ fn every_page_asks_who_wants_it() {
     let ctl = |args: &[&str]| output(&etcdctl(), &[&["--endpoints", &client_url], args].concat());
     let begun = Instant::now();
     while !ctl(&["put", "a", "1"]).0 {
-        assert!(begun.elapsed() < PATIENCE, "{:?}", ctl(&["get", "a"]));
+        assert!(begun.elapsed() < scaled(PATIENCE), "{:?}", ctl(&["get", "a"]));
         std::thread::sleep(Duration::from_millis(50));
     }
     for (user, right, keys) in ENOUGH {

@@ -7,6 +7,7 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 /// A node's entries, each a JSON object of its own.
 fn entries(cluster: &Cluster, node: usize) -> Vec<Value> {
@@ -24,7 +25,7 @@ fn until(cluster: &Cluster, node: usize, is: impl Fn(&Value) -> bool) -> Value {
         if let Some(found) = entries(cluster, node).into_iter().find(|e| is(&e["fields"])) {
             return found["fields"].clone();
         }
-        assert!(begun.elapsed() < Duration::from_secs(30), "{}", cluster.log(node));
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "{}", cluster.log(node));
         std::thread::sleep(Duration::from_millis(50));
     }
 }

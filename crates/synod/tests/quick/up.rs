@@ -8,6 +8,7 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 /// Brings the namespace's loopback up, then becomes the command.
 const IN_NAMESPACE: &str = "import fcntl, os, socket, struct, sys
@@ -45,7 +46,11 @@ impl Up {
     fn says(&self, what: &str) {
         let begun = Instant::now();
         while !self.said().contains(what) {
-            assert!(begun.elapsed() < Duration::from_secs(60), "no {what:?}: {}", self.said());
+            assert!(
+                begun.elapsed() < scaled(Duration::from_secs(60)),
+                "no {what:?}: {}",
+                self.said()
+            );
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -75,7 +80,7 @@ impl Up {
         self.process.wait().expect("it ends");
         let begun = Instant::now();
         while self.nodes() > 0 {
-            assert!(begun.elapsed() < Duration::from_secs(20), "{signal}: nodes go on");
+            assert!(begun.elapsed() < scaled(Duration::from_secs(20)), "{signal}: nodes go on");
             std::thread::sleep(Duration::from_millis(20));
         }
     }

@@ -11,6 +11,7 @@ use std::fmt::Write;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -223,7 +224,7 @@ fn table(of: &Processes, address: &str, asked: &[Asked]) -> String {
 fn listens(address: &str) {
     let begun = Instant::now();
     while std::net::TcpStream::connect(address).is_err() {
-        assert!(begun.elapsed() < PATIENCE, "nobody listens at {address}");
+        assert!(begun.elapsed() < scaled(PATIENCE), "nobody listens at {address}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -269,7 +270,7 @@ fn make_users(all: &Processes, way: &str, url: &str) {
     let run = |args: &[&str]| output(&etcdctl(), &[&how[..], args].concat());
     let begun = Instant::now();
     while !run(&["put", "a", "b"]).0 {
-        assert!(begun.elapsed() < PATIENCE, "{:?}", run(&["get", "a"]));
+        assert!(begun.elapsed() < scaled(PATIENCE), "{:?}", run(&["get", "a"]));
         std::thread::sleep(Duration::from_millis(50));
     }
     // With a cluster file, root is there.
@@ -348,7 +349,7 @@ fn every_address_lets_in_whom_the_page_names() {
         let all = ways.map(|way| scope.spawn(|| asked_at_all(way, &asked)));
         all.into_iter().map(|one| one.join().expect("asked")).collect()
     });
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/data/who.txt");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/quick/data/who.txt");
     if std::env::var_os("SYNOD_REWRITE").is_some() {
         std::fs::write(&path, &text).expect("written");
     }

@@ -4,6 +4,7 @@ use crate::common::{etcdctl, free_ports, output};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 struct Secure {
     endpoints: String,
@@ -66,7 +67,11 @@ impl Secure {
         let all = Secure { endpoints: endpoints.join(","), known, children, dir };
         let begun = Instant::now();
         while !all.run(&["put", "a", "1"]).0 {
-            assert!(begun.elapsed() < Duration::from_secs(30), "{:?}", all.run(&["get", "a"]));
+            assert!(
+                begun.elapsed() < scaled(Duration::from_secs(30)),
+                "{:?}",
+                all.run(&["get", "a"])
+            );
             std::thread::sleep(Duration::from_millis(50));
         }
         all
@@ -190,7 +195,7 @@ fn nodes_make_certificates_that_nobody_has_signed() {
         if told.contains("\"3\"]") {
             break;
         }
-        assert!(begun.elapsed() < Duration::from_secs(30), "{told}");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "{told}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }

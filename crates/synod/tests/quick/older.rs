@@ -5,6 +5,7 @@ use crate::common::{free_ports, output};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use synod_testkit::scaled;
 
 /// When the last was written: Unix time, s.
 const WRITTEN: i64 = 1_797_803_853;
@@ -21,7 +22,7 @@ impl Drop for Node {
 
 #[test]
 fn what_the_first_release_wrote_opens_whole() {
-    let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/data/e67fc11.tar.gz");
+    let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/quick/data/e67fc11.tar.gz");
     let dir = tempfile::tempdir().expect("a folder");
     let to = dir.path().display().to_string();
     let unpack = ["-xzf", &data.display().to_string(), "-C", &to];
@@ -47,7 +48,7 @@ fn what_the_first_release_wrote_opens_whole() {
         let begun = Instant::now();
         while run(&["get", "k/1"]) != "value 4\n" {
             let log = || std::fs::read_to_string(dir.path().join("log")).unwrap_or_default();
-            assert!(begun.elapsed() < PATIENCE, "{protocol}: {}", log());
+            assert!(begun.elapsed() < scaled(PATIENCE), "{protocol}: {}", log());
             std::thread::sleep(Duration::from_millis(50));
         }
         assert_eq!(run(&["get", "k/", "--prefix"]).lines().count(), 29, "{protocol}");

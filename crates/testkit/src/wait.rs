@@ -1,0 +1,85 @@
+//! Deadlines for conditions that must eventually hold. `TEST_TIME_SCALE` multiplies all of them.
+
+use std::fmt::Display;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Returns the factor in `TEST_TIME_SCALE`, or 1.
+pub fn time_scale() -> f64 {
+    static SCALE: LazyLock<f64> = LazyLock::new(|| match std::env::var("TEST_TIME_SCALE") {
+        Err(_) => 1.0,
+        Ok(text) => match text.parse::<f64>() {
+            Ok(scale) if scale.is_finite() && scale >= 1.0 => scale,
+            _ => panic!("TEST_TIME_SCALE must be a number of at least 1, not {text:?}"),
+        },
+    });
+    *SCALE
+}
+
+/// Stretches a timeout for a slow machine.
+pub fn scaled(timeout: Duration) -> Duration {
+    timeout.mul_f64(time_scale())
+}
+
+/// The time after which a polling loop gives up.
+#[derive(Clone, Copy, Debug)]
+pub struct Deadline(Instant);
+
+impl Deadline {
+    /// Starts a deadline that expires after the scaled timeout.
+    pub fn after(timeout: Duration) -> Deadline {
+        Deadline(Instant::now() + scaled(timeout))
+    }
+
+    /// Returns whether the time is up.
+    pub fn expired(self) -> bool {
+        Instant::now() >= self.0
+    }
+}
+
+/// Polls until the probe returns a value. Panics with the probe's last error after the timeout.
+#[track_caller]
+pub fn wait_for<T, E: Display>(
+    what: &str,
+    timeout: Duration,
+    mut probe: impl FnMut() -> Result<T, E>,
+) -> T {
+    let deadline = Deadline::after(timeout);
+    loop {
+        match probe() {
+            Ok(value) => return value,
+            Err(last) => assert!(!deadline.expired(), "timed out waiting for {what}: {last}"),
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Polls until the condition holds. Panics after 30 scaled seconds.
+#[track_caller]
+pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    wait_for(what, DEFAULT_TIMEOUT, || condition().then_some(()).ok_or("it never held"));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn polling_returns_the_first_value() {
+        let mut calls = 0;
+        let value = wait_for("the third call", DEFAULT_TIMEOUT, || {
+            calls += 1;
+            if calls == 3 { Ok(calls) } else { Err("too early") }
+        });
+        assert_eq!(value, 3);
+    }
+
+    #[test]
+    #[should_panic(expected = "timed out waiting for a leader: no quorum")]
+    fn a_timeout_shows_the_last_error() {
+        wait_for("a leader", Duration::ZERO, || Err::<(), _>("no quorum"));
+    }
+}
