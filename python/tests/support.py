@@ -15,7 +15,7 @@ import synod.testing
 T = TypeVar("T")
 
 #: Seconds after which a test stops waiting. Nothing is asserted about how long anything takes.
-PATIENCE = 60.0
+PATIENCE = 60.0 * float(os.environ.get("TEST_TIME_SCALE", "1"))
 
 _first, _, _last = os.environ.get("TEST_PORTS", "10240-32239").partition("-")
 PORTS = range(int(_first), int(_last) + 1)

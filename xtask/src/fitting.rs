@@ -2,7 +2,7 @@
 //! CRATE` runs what stands there.
 
 use crate::levels;
-use crate::suites::Tests;
+use crate::runner::{Runner, discover};
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -69,14 +69,14 @@ pub fn run(root: &Path, name: &str) -> Result<(), String> {
     let rows = read(root)?;
     let row = rows.iter().find(|row| row.changed.iter().any(|one| one == name));
     let row = row.ok_or_else(|| format!("there is no crate {name}: {PAGE} lists them"))?;
-    let mut args: Vec<String> =
-        ["test", "--locked", "--lib", "--bins", "--tests"].map(String::from).into();
-    for name in BTreeSet::from_iter(row.crates.iter().map(String::as_str).chain([name])) {
-        let package = if name == "synod" { "synod".into() } else { format!("synod-{name}") };
-        args.extend(["-p".into(), package]);
-    }
-    let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    Tests { args: &args, env: &[], filters: &[] }.run(root)?;
+    let crates = row.crates.iter().map(String::as_str).chain([name]);
+    let package = |name| if name == "synod" { "synod".into() } else { format!("synod-{name}") };
+    let packages: BTreeSet<String> = crates.map(package).collect();
+    // With these two, dependencies have the features of a workspace build, and are not rebuilt.
+    let built = packages.iter().map(String::as_str).chain(["synod", "synod-testkit"]);
+    let mut tests = discover(root, &built.flat_map(|name| ["-p", name]).collect::<Vec<_>>())?;
+    tests.retain(|test| packages.contains(&test.package) && levels::is_quick(test));
+    Runner::default().run(&tests)?;
     let suites: Vec<String> = row.suites.iter().map(|suite| format!("{suite}::")).collect();
     match suites.is_empty() {
         true => Ok(()),

@@ -1,13 +1,29 @@
 //! The levels of tests. `docs/internals/testing.md` says what each proves and when to run it.
 
-use crate::suites::Tests;
-use crate::{package, peers, root, run, run_with, tidy};
-use std::process::Command;
+use crate::runner::{Runner, Test, discover};
+use crate::{package, peers, previous_release, root, run, run_with, tidy};
 use std::time::Instant;
 
-/// Suites of real processes that say something about the protocol: they run on each. Jobs have faults of
-/// their own.
-const ON_EACH: [&str; 9] = [
+/// Test targets that the quick level leaves out.
+const DEEP_TARGETS: [&str; 3] = ["cluster", "packages", "peers"];
+
+/// One short test with real processes for each subsystem. The quick level runs them all, and fails
+/// if one no longer exists. They need neither root nor any peer but etcdctl.
+const END_TO_END: [(&str, &str); 10] = [
+    ("keys", "faults::all_killed_at_once_and_started_again"),
+    ("locks", "locks::the_command_runs_while_the_lock_is_held"),
+    ("ZooKeeper", "zookeeper::an_event_comes_before_the_answer_that_shows_its_change"),
+    ("TLS and users", "secure::etcdctl_manages_users_over_tls"),
+    ("objects", "moves::objects_go_by_tls_from_node_to_node"),
+    ("jobs", "jobs::a_job_runs_and_a_too_large_one_is_told_what_is_missing"),
+    ("deployments", "deploy::a_service_is_updated_under_load_and_loses_no_request"),
+    ("the balancer", "proxy::both_instances_answer_in_turn_and_killing_one_costs_no_request"),
+    ("monitoring", "monitor::every_node_sees_all_and_answers_without_a_quorum"),
+    ("MapReduce", "mapreduce::all_kinds_of_jobs_here_and_on_a_cluster"),
+];
+
+/// Selects the cluster tests whose result depends on the consensus protocol.
+const PER_PROTOCOL: [&str; 9] = [
     "partitions",
     "faults",
     "members",
@@ -18,85 +34,103 @@ const ON_EACH: [&str; 9] = [
     "--skip",
     "mapreduce",
 ];
-/// Has the diagnosis name all faults, and not only some.
-const FAULTS: (&str, &str) = ("SYNOD_FAULTS", "all");
 
-/// `cargo xtask test`: the README's command. Random cases are the same each time: a change is not
-/// held up by what another one broke.
-pub fn quick(filters: &[&str]) -> Result<(), String> {
-    quick_with(&QUICK, &[SEED], filters)
+/// Makes the diagnosis tests inject every fault of their catalogue.
+const ALL_FAULTS: (&str, &str) = ("SYNOD_FAULTS", "all");
+
+/// `cargo xtask test`, the README's command. Random cases are the same each time, so that a change is
+/// not held up by a bug that another one brought.
+pub fn quick(args: &[&str]) -> Result<(), String> {
+    let (runner, filters) = parse(args)?;
+    run_quick(Runner { env: &[("PROPTEST_RNG_SEED", "1")], ..runner }, &filters)
 }
 
-/// The same, built by clippy, which refuses warnings.
-pub fn quick_with_clippy() -> Result<(), String> {
-    // As `cargo clippy` calls it. Nothing is built a second time here: what would be kept for that
-    // costs a quarter of the time.
-    let clippy = [
-        ("CARGO_INCREMENTAL", "0"),
-        ("RUSTC_WORKSPACE_WRAPPER", "clippy-driver"),
-        ("CLIPPY_ARGS", "-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__"),
-    ];
-    quick_with(&[&QUICK[..], &["--examples"]].concat(), &[&[SEED], &clippy[..]].concat(), &[])
+/// `cargo xtask test --cluster`: real processes, real clients and faults.
+pub fn cluster(args: &[&str]) -> Result<(), String> {
+    let (runner, filters) = parse(args)?;
+    run_cluster(runner, &filters)
 }
 
-const QUICK: [&str; 6] = ["test", "--workspace", "--lib", "--bins", "--tests", "--locked"];
-const SEED: (&str, &str) = ("PROPTEST_RNG_SEED", "1");
+/// `cargo xtask test --packages`: builds what is shipped, and starts it.
+pub fn packages(args: &[&str]) -> Result<(), String> {
+    let (runner, filters) = parse(args)?;
+    run_packages(runner, &filters)
+}
 
-fn quick_with(args: &[&str], env: &[(&str, &str)], filters: &[&str]) -> Result<(), String> {
+/// Returns whether the test belongs to the quick level.
+pub fn is_quick(test: &Test) -> bool {
+    !DEEP_TARGETS.contains(&&*test.target) || END_TO_END.iter().any(|(_, name)| test.name == *name)
+}
+
+/// Splits a level's arguments into options and filters.
+fn parse<'a>(args: &[&'a str]) -> Result<(Runner<'static>, Vec<&'a str>), String> {
+    let (mut runner, mut filters) = (Runner::default(), Vec::new());
+    for arg in args {
+        match *arg {
+            "--" => {}
+            "--strict" => runner.strict = true,
+            "--nocapture" => runner.show_output = true,
+            filter if filter == "--skip" || !filter.starts_with('-') => filters.push(filter),
+            other => {
+                return Err(format!("unknown option {other}: `cargo xtask` lists the options"));
+            }
+        }
+    }
+    Ok((runner, filters))
+}
+
+fn tests_of(target: &str, filters: &[&str]) -> Result<Vec<Test>, String> {
+    let mut tests = discover(&root(), &["--workspace"])?;
+    tests.retain(|test| test.target == target && test.matches(filters));
+    Ok(tests)
+}
+
+fn run_quick(runner: Runner, filters: &[&str]) -> Result<(), String> {
     let root = root();
     tidy::run(&root)?;
     peers::etcdctl(&root)?;
-    Tests { args, env, filters }.run(&root)
+    let mut tests = discover(&root, &["--workspace"])?;
+    for (subsystem, name) in END_TO_END {
+        if !tests.iter().any(|test| test.package == "synod" && test.name == name) {
+            return Err(format!("the end-to-end test of {subsystem} is missing: {name}"));
+        }
+    }
+    tests.retain(|test| is_quick(test) && test.matches(filters));
+    runner.run(&tests)
 }
 
-/// `cargo xtask test --cluster`: all suites of real processes.
-pub fn cluster(filters: &[&str]) -> Result<(), String> {
-    cluster_with(&[], filters)
-}
-
-fn cluster_with(env: &[(&str, &str)], filters: &[&str]) -> Result<(), String> {
+fn run_cluster(runner: Runner, filters: &[&str]) -> Result<(), String> {
     let root = root();
     peers::fetch(&root)?;
     peers::docker(&root)?;
-    let args = ["test", "--locked", "--workspace", "--test", "cluster"];
-    Tests { args: &args, env, filters }.run(&root)
+    let tests = tests_of("cluster", filters)?;
+    let upgrades = tests.iter().any(|test| test.name.starts_with("upgrade::"));
+    let mut env = runner.env.to_vec();
+    let previous;
+    if upgrades && std::env::var_os("SYNOD_OLDER").is_none() {
+        previous = previous_release::binary(&root)?.display().to_string();
+        env.push(("SYNOD_OLDER", &previous));
+    }
+    Runner { env: &env, ..runner }.run(&tests)
 }
 
-/// `cargo xtask test --packages`: what is shipped, built and started.
-pub fn packages(filters: &[&str]) -> Result<(), String> {
+fn run_packages(runner: Runner, filters: &[&str]) -> Result<(), String> {
     let root = root();
     package::run(&root, &[])?;
     peers::etcdctl(&root)?;
-    let works = |program: &str, args: &[&str]| {
-        Command::new(program).args(args).output().is_ok_and(|out| out.status.success())
-    };
-    // The tests have machines of their own: network namespaces, and folders as their roots.
-    if !works("unshare", &["--net", "true"]) {
-        eprintln!("skipped: starting the packages needs root, who may make network namespaces");
-        return Ok(());
-    }
-    let mut filters = filters.to_vec();
-    if !works("systemd-nspawn", &["--version"]) || !works("mmdebstrap", &["--version"]) {
-        eprintln!(
-            "skipped: machines for the Debian package need systemd-nspawn and mmdebstrap \
-             (apt-get install systemd-container mmdebstrap)"
-        );
-        filters.extend(["--skip", "deb::"]);
-    }
-    let args = ["test", "--locked", "--workspace", "--test", "packages"];
-    Tests { args: &args, env: &[], filters: &filters }.run(&root)
+    runner.run(&tests_of("packages", filters)?)
 }
 
-/// `cargo xtask test --all`: everything, for hours. A part that fails stops no other.
+/// `cargo xtask test --all`: everything, for hours. A missing prerequisite is a failure, and a part
+/// that fails stops no other.
 pub fn all() -> Result<(), String> {
+    fn strict<'a>(env: &'a [(&'a str, &'a str)]) -> Runner<'a> {
+        Runner { env, strict: true, show_output: false }
+    }
     let root = root();
     let cargo = |args: &[&str]| run(&root, "cargo", args);
-    let protocol = |name: &str| {
-        let env = [("SYNOD_PROTOCOL", name), FAULTS];
-        let args = ["test", "--locked", "--workspace", "--test", "cluster"];
-        Tests { args: &args, env: &env, filters: &ON_EACH }.run(&root)
-    };
-    let peers = ["test", "--workspace", "--locked", "--test", "peers"];
+    let protocol =
+        |name: &str| run_cluster(strict(&[("SYNOD_PROTOCOL", name), ALL_FAULTS]), &PER_PROTOCOL);
     let sim = ["test", "--profile", "sim", "--locked", "-p", "synod-sim"];
     let seeds = [&sim[..], &["--test", "seeds", "--test", "cells"]].concat();
     let planted = ["--features", "planted", "--test", "planted", "--test", "cells"];
@@ -106,34 +140,33 @@ pub fn all() -> Result<(), String> {
     let explorer = [&["test", "--profile", "sim", "--locked"], &explorer[..]].concat();
     let arch = if cfg!(target_arch = "x86_64") { "amd64" } else { "arm64" };
     let shipped = format!("target/package/synod-linux-{arch}");
-    let whole = [("SYNOD_PROGRAM", &*shipped), ("TEST_LONG", "1")];
+    let long_examples = [("SYNOD_PROGRAM", &*shipped), ("TEST_LONG", "1")];
     type Part<'a> = (&'a str, &'a dyn Fn() -> Result<(), String>);
-    let parts: [Part; 12] = [
-        // Streams of 10 GB through the front.
-        ("quick", &|| quick_with(&QUICK, &[("SYNOD_STREAM_MIB", "10240")], &[])),
-        ("examples in the documentation", &|| cargo(&["test", "--workspace", "--doc", "--locked"])),
-        ("cluster", &|| cluster_with(&[FAULTS], &[])),
-        ("packages", &|| packages(&[])),
-        ("the manual, with its long examples", &|| cluster_with(&whole, &["wheel"])),
-        ("peers", &|| Tests { args: &peers, env: &[], filters: &[] }.run(&root)),
+    let parts: [Part; 11] = [
+        // Streams 10 GiB through the HTTP server.
+        ("quick", &|| run_quick(strict(&[("SYNOD_STREAM_MIB", "10240")]), &[])),
+        ("cluster", &|| run_cluster(strict(&[ALL_FAULTS]), &["--skip", "wheel::"])),
+        ("packages", &|| run_packages(strict(&[]), &[])),
+        ("the wheel and the manual", &|| run_cluster(strict(&long_examples), &["wheel::"])),
+        ("peers", &|| strict(&[]).run(&tests_of("peers", &[])?)),
         ("Multi-Paxos", &|| protocol("paxos")),
         ("Zab", &|| protocol("zab")),
         ("seeds", &|| run_with(&root, "cargo", &seeds, &[("SYNOD_SEEDS", "200")])),
         ("planted bugs: clusters", &|| cargo(&[&sim[..], &planted[..]].concat())),
-        ("planted bugs: transactions, services and orders of messages", &|| {
+        ("planted bugs: transactions, services and message orders", &|| {
             cargo(&txn).and_then(|()| cargo(&jobs)).and_then(|()| cargo(&explorer))
         }),
-        ("documentation", &|| cargo(&["doc", "--workspace", "--no-deps", "--locked"])),
+        ("documentation", &|| {
+            cargo(&["test", "--workspace", "--doc", "--locked"])?;
+            cargo(&["doc", "--workspace", "--no-deps", "--locked"])
+        }),
     ];
-    let mut told = Vec::new();
-    let mut failed = Vec::new();
+    let (mut timings, mut failed) = (Vec::new(), Vec::new());
     for (name, part) in parts {
-        let begun = Instant::now();
-        let done = part();
-        let minutes = begun.elapsed().as_secs_f64() / 60.0;
-        told.push(format!("  {minutes:5.1} min  {name}"));
-        failed.extend(done.err().map(|why| format!("{name}: {why}")));
+        let started = Instant::now();
+        failed.extend(part().err().map(|error| format!("{name}: {error}")));
+        timings.push(format!("  {:5.1} min  {name}", started.elapsed().as_secs_f64() / 60.0));
     }
-    println!("\nparts:\n{}", told.join("\n"));
+    println!("\nparts:\n{}", timings.join("\n"));
     if failed.is_empty() { Ok(()) } else { Err(failed.join("\n")) }
 }

@@ -9,9 +9,10 @@ mod logs;
 mod manual;
 mod package;
 mod peers;
+mod previous_release;
 mod proto;
+mod runner;
 mod scripts;
-mod suites;
 mod tidy;
 
 use std::path::{Path, PathBuf};
@@ -20,12 +21,14 @@ use std::process::{Command, ExitCode};
 const HELP: &str = "\
 cargo xtask <command>
 
-  test [FILTERS]   what every change must pass, in minutes: all quick tests
-  test -p CRATE    what fits a change in that crate, by the table in docs/internals/testing.md
-  test --cluster [FILTERS]  all suites of real processes and real clients
+  test [FILTERS]   the quick tests, with one end-to-end test for each subsystem
+  test -p CRATE    the tests that fit a change in that crate, by the table in docs/internals/testing.md
+  test --cluster [FILTERS]  all suites with real processes and real clients
   test --packages [FILTERS]  build the packages, and start what is in them
-  test --all       everything: peers, all protocols, planted bugs, many seeds; takes hours
-  verify           the gate: format, tidy, clippy, and `test`
+                   FILTERS are words of test names, `--skip WORD`, `--nocapture` (show the output of
+                   passed tests) and `--strict` (a skipped test fails)
+  test --all       everything: peers, all protocols, planted bugs, many seeds; strict, and takes hours
+  verify           the gate: format, linters, clippy, and `test`
   tidy             layers, banned calls, the map, links, sizes, licences (also a part of the tests)
   scripts          linters and type checkers of the console's pages and of Python programs
   proto            write crates/etcd-proto/src/generated after a change of a .proto file
@@ -66,9 +69,8 @@ fn main() -> ExitCode {
         ["test", "--cluster", rest @ ..] => levels::cluster(rest),
         ["test", "--packages", rest @ ..] => levels::packages(rest),
         ["test", "-p", name] => fitting::run(&root(), name),
-        ["test", rest @ ..] => levels::quick(rest.strip_prefix(&["--"]).unwrap_or(rest)),
-        ["verify"] => verify(false),
-        ["verify", "--fresh"] => verify(true),
+        ["test", rest @ ..] => levels::quick(rest),
+        ["verify", rest @ ..] => verify(rest),
         ["tidy"] => tidy::run(&root()),
         ["scripts"] => scripts::check(&root()),
         ["proto"] => proto::write(&root()),
@@ -144,25 +146,22 @@ fn run_with(dir: &Path, program: &str, args: &[&str], env: &[(&str, &str)]) -> R
     if status.success() { Ok(()) } else { Err(format!("{program} {} failed", args.join(" "))) }
 }
 
-/// On a machine that has built nothing, clippy looks at what it builds for the tests: by itself it
-/// reads all dependencies once more. Where things are built already, that would build them anew.
-fn verify(fresh: bool) -> Result<(), String> {
+/// Runs the gate. The arguments are those of `test`.
+fn verify(args: &[&str]) -> Result<(), String> {
     let root = root();
     run(&root, "cargo", &["fmt", "--all", "--check"])?;
     for outside in ["benches/cores", "peers/rust", "fuzz"] {
         run(&root.join(outside), "cargo", &["fmt", "--check"])?;
     }
-    // They are fetched and run while the compiler works.
-    let own = root.clone();
-    let scripts = std::thread::spawn(move || scripts::check(&own));
-    let done = match fresh {
-        true => levels::quick_with_clippy(),
-        false => {
-            let clippy = ["clippy", "--workspace", "--all-targets", "--locked", "--"];
-            run(&root, "cargo", &[&clippy[..], &["-D", "warnings"]].concat())
-                .and_then(|()| levels::quick(&[]))
-        }
-    };
-    let scripts = scripts.join().unwrap_or_else(|_| Err("checking the scripts panicked".into()));
-    done.and(scripts)
+    std::thread::scope(|scope| {
+        // The linters are downloaded and run while the compiler works.
+        let scripts = scope.spawn(|| scripts::check(&root));
+        // `--all-targets` leaves out the targets that have `test = false`, and the pattern adds them.
+        let clippy = [&["--all-targets"][..], &["--test", "*"]].iter().try_for_each(|targets| {
+            let command = ["clippy", "--workspace", "--all-features", "--locked"];
+            run(&root, "cargo", &[&command, *targets, &["--", "-D", "warnings"]].concat())
+        });
+        clippy.and(scripts.join().unwrap_or_else(|_| Err("checking the scripts panicked".into())))
+    })?;
+    levels::quick(args)
 }

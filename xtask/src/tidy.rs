@@ -70,6 +70,7 @@ pub const PURE: &[&str] = &[
     "blob",
     "md5",
     "oci",
+    "zstd",
     "txn",
     "diagnose",
     "balance",
@@ -98,6 +99,7 @@ const FUNCTION_LINES_MAX: usize = 90;
 pub fn run(root: &Path) -> Result<(), String> {
     let mut found = Vec::new();
     layers(root, &mut found)?;
+    shared_build(root, &mut found)?;
     let (fields, mut used) = (logs::names(root)?, BTreeSet::new());
     for file in sources(root) {
         let text =
@@ -154,6 +156,9 @@ fn layers(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
         .map_err(|e| format!("cargo metadata: {e}: {}", String::from_utf8_lossy(&out.stderr)))?;
     let known: BTreeMap<&str, (u8, &[&str])> =
         LAYERS.iter().map(|(n, l, same)| (*n, (*l, *same))).collect();
+    for name in PURE.iter().filter(|name| !root.join("crates").join(name).exists()) {
+        found.push(format!("xtask/src/tidy.rs calls crates/{name} pure, which does not exist"));
+    }
     let packages = || meta["packages"].as_array().into_iter().flatten();
     let run: Vec<_> = packages().filter_map(|p| p["default_run"].as_str()).collect();
     if run != ["synod"] {
@@ -173,6 +178,29 @@ fn layers(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
                 found.push(format!("{name} (L{layer}) must not depend on {to} (L{below})"));
             }
         }
+    }
+    Ok(())
+}
+
+/// Checks that tests enable no feature that `cargo run` lacks, which would compile crates twice.
+fn shared_build(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
+    let features = |edges: &str| {
+        let output = Command::new("cargo")
+            .args(["tree", "--workspace", "--locked", "--prefix", "none", "--format", "{p} {f}"])
+            .args(["--edges", edges])
+            .current_dir(root)
+            .output()
+            .map_err(|e| format!("cannot run cargo tree: {e}"))?;
+        if !output.status.success() {
+            return Err(format!("cargo tree: {}", String::from_utf8_lossy(&output.stderr)));
+        }
+        let text = String::from_utf8_lossy(&output.stdout).replace(" (*)", "");
+        Ok(text.lines().map(str::to_owned).collect::<BTreeSet<_>>())
+    };
+    let (run, test) = (features("normal,build")?, features("normal,build,dev")?);
+    for line in run.difference(&test) {
+        let name = line.split(' ').next().unwrap_or_default();
+        found.push(format!("tests add features to {name}: enable them in crates/testkit too"));
     }
     Ok(())
 }

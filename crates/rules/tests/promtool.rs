@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use synod_promql::{Labels, Limits, Matcher, Sample, Series, Source, all_take};
 use synod_rules::{Context, RuleFile, Template, unit};
+use synod_testkit::require_peer;
 
 fn promtool() -> Command {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let program: PathBuf = root.join("target/peers/deb/prometheus/usr/bin/promtool");
-    assert!(program.exists(), "{} is missing: run `cargo xtask peers`", program.display());
+    require_peer(&program);
     Command::new(program)
 }
 

@@ -3,9 +3,11 @@
 //! Only tests depend on this crate. It must not know any part of the product.
 
 mod ports;
+mod process;
 mod skip;
 mod wait;
 
 pub use ports::free_ports;
-pub use skip::{program, require_root, skip};
-pub use wait::{Deadline, scaled, time_scale, wait_for, wait_until};
+pub use process::Process;
+pub use skip::{require_peer, require_program, require_root, skip};
+pub use wait::{scaled, wait_for, wait_until};

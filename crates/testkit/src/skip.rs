@@ -6,7 +6,7 @@
 
 use std::fmt::Display;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Ends the test as skipped. The reason should say how to provide what is missing.
 #[track_caller]
@@ -23,22 +23,20 @@ pub fn require_root(purpose: &str) {
     }
 }
 
-/// Finds a program in `PATH`, or skips the test and names the Debian package that has it.
+/// Skips the test unless a file of `target/peers` exists.
 #[track_caller]
-pub fn program(name: &str, package: &str) -> PathBuf {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    match std::env::split_paths(&path).map(|dir| dir.join(name)).find(|file| file.is_file()) {
-        Some(file) => file,
-        None => skip(format!("needs {name} (apt-get install {package})")),
+pub fn require_peer(path: &Path) {
+    if !path.exists() {
+        skip(format!("needs {} (cargo xtask peers)", path.display()));
     }
 }
 
-#[cfg(test)]
-mod tests {
-    #[test]
-    #[should_panic(expected = "SKIPPED: needs no-such-program (apt-get install some-package)")]
-    fn a_missing_program_skips_the_test() {
-        assert!(super::program("sh", "dash").ends_with("sh"));
-        super::program("no-such-program", "some-package");
+/// Finds a program in `PATH`, or skips the test with the command that installs the program.
+#[track_caller]
+pub fn require_program(name: &str, install: &str) -> PathBuf {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    match std::env::split_paths(&path).map(|dir| dir.join(name)).find(|file| file.is_file()) {
+        Some(file) => file,
+        None => skip(format!("needs {name} ({install})")),
     }
 }

@@ -8,7 +8,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the factor in `TEST_TIME_SCALE`, or 1.
-pub fn time_scale() -> f64 {
+fn time_scale() -> f64 {
     static SCALE: LazyLock<f64> = LazyLock::new(|| match std::env::var("TEST_TIME_SCALE") {
         Err(_) => 1.0,
         Ok(text) => match text.parse::<f64>() {
@@ -24,22 +24,6 @@ pub fn scaled(timeout: Duration) -> Duration {
     timeout.mul_f64(time_scale())
 }
 
-/// The time after which a polling loop gives up.
-#[derive(Clone, Copy, Debug)]
-pub struct Deadline(Instant);
-
-impl Deadline {
-    /// Starts a deadline that expires after the scaled timeout.
-    pub fn after(timeout: Duration) -> Deadline {
-        Deadline(Instant::now() + scaled(timeout))
-    }
-
-    /// Returns whether the time is up.
-    pub fn expired(self) -> bool {
-        Instant::now() >= self.0
-    }
-}
-
 /// Polls until the probe returns a value. Panics with the probe's last error after the timeout.
 #[track_caller]
 pub fn wait_for<T, E: Display>(
@@ -47,11 +31,11 @@ pub fn wait_for<T, E: Display>(
     timeout: Duration,
     mut probe: impl FnMut() -> Result<T, E>,
 ) -> T {
-    let deadline = Deadline::after(timeout);
+    let deadline = Instant::now() + scaled(timeout);
     loop {
         match probe() {
             Ok(value) => return value,
-            Err(last) => assert!(!deadline.expired(), "timed out waiting for {what}: {last}"),
+            Err(last) => assert!(Instant::now() < deadline, "timed out waiting for {what}: {last}"),
         }
         std::thread::sleep(POLL_INTERVAL);
     }

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use synod_testkit::require_root;
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -53,6 +54,7 @@ fn etcd() -> PathBuf {
 /// becomes of the other.
 #[test]
 fn the_wheel_passes_the_packages_tests_and_does_what_the_manual_shows() {
+    require_root("give each page its own namespaces");
     let folder = tempfile::tempdir().expect("a folder");
     let [release, env] = ["release", "env"].map(|name| folder.path().join(name));
     let (wheel, python) = (pack(&release), env.join("bin/python"));

@@ -28,12 +28,13 @@ from examples import Example, Stage, blocks, is_in
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
 PEERS = ROOT / "target/peers"
+TIME_SCALE = float(os.environ.get("TEST_TIME_SCALE", "1"))
 
 #: Seconds for one command, for output that one in the background still owes, and for their end.
-COMMAND_WITHIN = 120.0
-LONG_WITHIN = 7200.0
-OUTPUT_WITHIN = 40.0
-STOP_WITHIN = 30.0
+COMMAND_WITHIN = 120.0 * TIME_SCALE
+LONG_WITHIN = 7200.0 * TIME_SCALE
+OUTPUT_WITHIN = 40.0 * TIME_SCALE
+STOP_WITHIN = 30.0 * TIME_SCALE
 WITH_LONG = os.environ.get("TEST_LONG") == "1"
 PAGES_AT_ONCE = 1 if WITH_LONG else 2
 #: A stage ends with this code if the machine lacks a program, as in automake's tests.
@@ -266,6 +267,10 @@ def main(release: str, words: list[str]) -> None:
         print(
             f"{verdict} {page.relative_to(ROOT)}: {(done.stdout + done.stderr).strip()}", flush=True
         )
+        # The test runner reports such lines, and `cargo xtask test --all` fails on them.
+        reasons = re.findall(r"\d+ skipped \(.*?\)", done.stdout)
+        for reason in [done.stdout.strip()] if done.returncode == SKIPPED else reasons:
+            print(f"SKIPPED: {page.relative_to(ROOT)}: {reason}", flush=True)
         return verdict != "FAILED"
 
     pages = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]

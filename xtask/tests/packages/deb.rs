@@ -3,6 +3,7 @@
 use crate::machine::{CLUSTER_FILE, Machine};
 use crate::net::Net;
 use crate::{package, root};
+use synod_testkit::{require_program, require_root};
 
 /// Waits until the node runs.
 const ACTIVE: &str = "timeout 60 sh -c 'until systemctl is-active synod; do sleep 0.1; done'";
@@ -16,6 +17,9 @@ fn settings() -> String {
 
 #[test]
 fn three_machines_become_a_cluster_that_is_upgraded_and_restored() {
+    require_root("start containers");
+    require_program("mmdebstrap", "apt-get install mmdebstrap");
+    require_program("systemd-nspawn", "apt-get install systemd-container");
     let folder = tempfile::tempdir().expect("a folder");
     std::fs::copy(package("synod-amd64.deb"), folder.path().join("synod.deb")).expect("a copy");
     let net = Net::new(3);

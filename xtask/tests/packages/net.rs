@@ -3,12 +3,14 @@
 
 use std::io::{Read, Write};
 use std::process::{Child, Command, Stdio};
+use synod_testkit::require_root;
 
 /// A process that keeps a network namespace. It reads from the test, so it ends with the test.
 struct Namespace(Child);
 
 impl Namespace {
     fn new() -> Namespace {
+        require_root("create network namespaces");
         let mut cat = Command::new("unshare")
             .args(["--net", "cat"])
             .stdin(Stdio::piped())

@@ -14,7 +14,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 use synod_door_prom::Surroundings;
-use synod_testkit::scaled;
+use synod_testkit::{require_peer, scaled};
 
 const PATIENCE: Duration = Duration::from_secs(40);
 
@@ -31,7 +31,7 @@ impl Alertmanager {
         let package = root.join("target/peers/deb/prometheus-alertmanager/usr");
         let package = package.canonicalize().unwrap_or(package);
         let program = package.join("bin/prometheus-alertmanager");
-        assert!(program.exists(), "{} is missing: run `cargo xtask peers`", program.display());
+        require_peer(&program);
         let dir = tempfile::tempdir().expect("a folder");
         let config = format!(
             "route: {{receiver: hook, group_by: [alertname], group_wait: 100ms, group_interval: 500ms, \

@@ -11,7 +11,7 @@ use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use synod_door_prom::{Monitor, Settings, Surroundings};
 use synod_promql::Labels;
-use synod_testkit::scaled;
+use synod_testkit::{require_peer, scaled};
 use synod_tsdb::Exemplar;
 
 /// Blocks of a minute: nobody waits two hours.
@@ -147,7 +147,7 @@ async fn leaves_the_head(monitor: &Monitor, until: i64) {
 fn promtool(args: &[&str]) -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let program = root.join("target/peers/deb/prometheus/usr/bin/promtool");
-    assert!(program.exists(), "{} is missing: run `cargo xtask peers`", program.display());
+    require_peer(&program);
     let run = Command::new(program).args(args).output().expect("promtool runs");
     let (out, err) = (String::from_utf8_lossy(&run.stdout), String::from_utf8_lossy(&run.stderr));
     assert!(run.status.success(), "{args:?}: {out}{err}");

@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-use synod_testkit::scaled;
+use synod_testkit::{require_peer, scaled};
 
 /// How long it may take until it is ready.
 const START_MAX: Duration = Duration::from_secs(30);
@@ -117,7 +117,7 @@ fn program(name: &str) -> PathBuf {
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let program = root.join("target/peers/deb/prometheus/usr/bin").join(name);
-    assert!(program.exists(), "{} is missing: run `cargo xtask peers`", program.display());
+    require_peer(&program);
     program
 }
 

@@ -215,8 +215,8 @@ fn scripts_give_what_they_say() {
 }
 
 #[test]
+#[ignore = "runs the scripts in the directory that SYNOD_PROMQLTEST names"]
 fn scripts_of_others() {
-    if let Some(path) = std::env::var_os("SYNOD_PROMQLTEST") {
-        run_all(Path::new(&path));
-    }
+    let path = std::env::var_os("SYNOD_PROMQLTEST").expect("SYNOD_PROMQLTEST names a directory");
+    run_all(Path::new(&path));
 }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use synod_promql::ast::Expr;
 use synod_promql::{NAME, Node};
 use synod_rules::RuleFile;
-use synod_testkit::scaled;
+use synod_testkit::{require_peer, scaled};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -27,7 +27,7 @@ fn synod(args: &[&str]) -> Output {
 
 fn promtool(args: &[&str]) -> Output {
     let program = root().join("target/peers/deb/prometheus/usr/bin/promtool");
-    assert!(program.exists(), "{} is missing: run `cargo xtask peers`", program.display());
+    require_peer(&program);
     Command::new(program).args(args).output().expect("promtool runs")
 }
 

@@ -5,7 +5,7 @@ use crate::common;
 use common::{Cluster, etcdctls, output, peers};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use synod_testkit::{Process, wait_until};
 
 struct Ctl<'a> {
     program: &'a Path,
@@ -84,23 +84,22 @@ fn watch(ctl: &Ctl) {
     let from = revision(ctl) + 1;
     ctl.run(&["put", "w", "1"]);
     ctl.run(&["put", "w", "2"]);
-    let child = Command::new(ctl.program)
-        .env("ETCDCTL_API", "3")
-        .args(["--endpoints", &ctl.endpoints, "watch", "w", "--rev", &from.to_string()])
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("etcdctl watch");
-    std::thread::sleep(Duration::from_millis(700));
+    let log = tempfile::NamedTempFile::new().expect("a file");
+    let _watch = Process::spawn(
+        Command::new(ctl.program)
+            .env("ETCDCTL_API", "3")
+            .args(["--endpoints", &ctl.endpoints, "watch", "w", "--rev", &from.to_string()])
+            .stdout(log.reopen().expect("the file")),
+    );
+    let seen = || {
+        let text = std::fs::read_to_string(log.path()).expect("the file");
+        text.split_whitespace().collect::<Vec<_>>().join(" ")
+    };
+    wait_until("the history", || seen().contains("PUT w 2"));
     ctl.run(&["put", "w", "3"]);
     ctl.run(&["del", "w"]);
-    std::thread::sleep(Duration::from_millis(500));
-    let id = child.id().to_string();
-    // Not an interrupt: a shell that runs the tests in the background has it ignored.
-    Command::new("kill").args(["-TERM", &id]).status().expect("kill");
-    let out = child.wait_with_output().expect("watch ends");
-    let seen =
-        String::from_utf8_lossy(&out.stdout).split_whitespace().collect::<Vec<_>>().join(" ");
-    assert_eq!(seen, "PUT w 1 PUT w 2 PUT w 3 DELETE w");
+    wait_until("the deletion", || seen().contains("DELETE w"));
+    assert_eq!(seen(), "PUT w 1 PUT w 2 PUT w 3 DELETE w");
 }
 
 fn leases(ctl: &Ctl) {
@@ -127,9 +126,9 @@ fn lock_and_election(ctl: &Ctl) {
         .stdout(Stdio::null())
         .spawn()
         .expect("etcdctl elect");
-    std::thread::sleep(Duration::from_millis(800));
-    let key = ctl.run(&["get", "who/", "--prefix", "--print-value-only"]);
-    assert_eq!(key, "me\n");
+    wait_until("the leader", || {
+        ctl.run(&["get", "who/", "--prefix", "--print-value-only"]) == "me\n"
+    });
     leader.kill().expect("kill");
     leader.wait().expect("wait");
 }

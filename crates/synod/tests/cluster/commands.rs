@@ -7,7 +7,7 @@ use common::{Cluster, free_ports, output};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use synod_testkit::scaled;
+use synod_testkit::{Process, scaled, wait_until};
 
 fn synod(args: &[&str]) -> (bool, String, String) {
     output(Path::new(env!("CARGO_BIN_EXE_synod")), args)
@@ -290,17 +290,15 @@ fn a_cluster_that_is_away_is_named() {
         assert!(!ok && err.contains(&away) && err.contains("refused"), "{args:?}: {err}");
     }
     let register = ["service", "register", "s", "--instance", "i", "--endpoints", &away];
-    let agent = Command::new(env!("CARGO_BIN_EXE_synod"))
-        .args(register)
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn()
-        .expect("it starts");
+    let log = tempfile::NamedTempFile::new().expect("a file");
+    let mut agent = Command::new(env!("CARGO_BIN_EXE_synod"));
+    agent.args(register).stdout(Stdio::null()).stderr(log.reopen().expect("the file"));
+    let _agent = Process::spawn(&mut agent);
+    let read = || std::fs::read_to_string(log.path()).expect("the file");
+    wait_until("the agent's report", || read().contains("has no session"));
+    // It retries meanwhile, and must not repeat itself.
     std::thread::sleep(Duration::from_secs(2));
-    let id = agent.id().to_string();
-    assert!(Command::new("kill").args(["-TERM", &id]).status().is_ok_and(|s| s.success()));
-    let told = agent.wait_with_output().expect("its end").stderr;
-    let told = String::from_utf8_lossy(&told);
+    let told = read();
     assert_eq!(told.matches("has no session").count(), 1, "{told}");
     assert!(told.contains(&away), "{told}");
 }

@@ -9,6 +9,7 @@ use common::shell::{run, text, until};
 use common::{Cluster, free_ports};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
+use synod_testkit::{require_peer, require_root};
 
 /// Each node takes any port.
 const OBJECTS: [&str; 2] = ["--listen-s3-urls", "http://127.0.0.1:0"];
@@ -21,9 +22,10 @@ struct Docker {
 
 /// A program of a package below `target/peers`.
 fn program(package: &str, path: &str) -> PathBuf {
+    require_root("run containers");
     let peers = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/peers/deb");
     let program = peers.join(package).join(path);
-    assert!(program.exists(), "{package} is missing: run `cargo xtask peers` first");
+    require_peer(&program);
     program.canonicalize().expect("a path")
 }
 

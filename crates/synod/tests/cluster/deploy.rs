@@ -7,14 +7,15 @@ use common::http::try_http;
 use common::shell::{run, synod, text, until};
 use common::{Cluster, free_ports};
 use std::collections::BTreeSet;
-use std::process::{Child, Output, Stdio};
+use std::process::{Output, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
+use synod_testkit::{Process, wait_for};
 
 /// Takes a moment for each answer, which has its version, its node and its process. It ends at once
 /// when it is asked to, whatever it has to do. The version `broken` passes only its checks, and `serial`
 /// answers one request at a time.
-const WEB: &str = "
+pub const WEB: &str = "
 import contextlib, http.server, os, sys, threading, time
 turn = threading.Lock() if sys.argv[1] == 'serial' else contextlib.nullcontext()
 class Web(http.server.BaseHTTPRequestHandler):
@@ -32,16 +33,6 @@ class Web(http.server.BaseHTTPRequestHandler):
     def log_message(self, *args): pass
 http.server.ThreadingHTTPServer(('127.0.0.1', int(os.environ['PORT'])), Web).serve_forever()";
 
-/// Ended when dropped.
-struct Proxy(Child);
-
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 fn deploy(at: &str, version: &str, more: &[&str]) -> Output {
     let command = ["--command", "python3", "-c", WEB, version];
     run(at, &[&["deploy", "web", "--check-path", "/up"], more, &command].concat())
@@ -54,7 +45,7 @@ fn well(output: &Output) -> String {
 }
 
 /// Half of it POST, at a steady pace, until that is true; how much was answered, and what was lost.
-fn load(front: &str, path: &str, stop: &AtomicBool, answered: &AtomicUsize) -> Vec<String> {
+pub fn load(front: &str, path: &str, stop: &AtomicBool, answered: &AtomicUsize) -> Vec<String> {
     let mut lost = Vec::new();
     for method in ["GET", "POST"].into_iter().cycle() {
         if stop.load(SeqCst) {
@@ -70,11 +61,11 @@ fn load(front: &str, path: &str, stop: &AtomicBool, answered: &AtomicUsize) -> V
 }
 
 /// Three nodes that run jobs, and a balancer in front of them.
-fn served() -> (Cluster, String, Proxy) {
+fn served() -> (Cluster, String, Process) {
     served_by(3)
 }
 
-fn served_by(nodes: usize) -> (Cluster, String, Proxy) {
+fn served_by(nodes: usize) -> (Cluster, String, Process) {
     let mut ports = free_ports(15);
     let front = format!("127.0.0.1:{}", ports.remove(0));
     let pages = format!("127.0.0.1:{}", ports.remove(0));
@@ -84,7 +75,7 @@ fn served_by(nodes: usize) -> (Cluster, String, Proxy) {
     let cluster = Cluster::with_settings(nodes, &["--jobs", "--job-offer", &offer]);
     let at = cluster.endpoints();
     let mut proxy = synod(&at, &["proxy", "--listen", &front, "--pages", &pages, "--dns", &dns]);
-    let proxy = proxy.stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(Proxy);
+    let proxy = proxy.stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(Process);
     until("all nodes", || text(&run(&at, &["job", "nodes"]).stdout).lines().count() == nodes);
     (cluster, front, proxy.expect("it starts"))
 }
@@ -182,9 +173,12 @@ fn a_service_that_never_answers_is_named_among_jobs_that_never_run() {
     };
     assert!(!page("a0").contains(r#""why":"""#), "the oldest has its reason, too");
     until("its check", || page("mute").contains(r#""unwell":1"#));
-    // So long it may take to begin.
-    std::thread::sleep(Duration::from_secs(30));
-    until("the verdict", || says("explain").starts_with("The service mute has no"));
+    // The diagnosis gives a service 30 s to start.
+    wait_for("the verdict", Duration::from_secs(60), || {
+        std::thread::sleep(Duration::from_millis(500));
+        let verdict = says("explain");
+        if verdict.starts_with("The service mute has no") { Ok(()) } else { Err(verdict) }
+    });
     says("job stop mute");
 }
 
@@ -319,7 +313,7 @@ fn a_service_goes_by_the_errors_and_the_latency_of_its_answers() {
 }
 
 /// Ends the load, also when the test fails.
-struct Stops<'a>(&'a AtomicBool);
+pub struct Stops<'a>(pub &'a AtomicBool);
 
 impl Drop for Stops<'_> {
     fn drop(&mut self) {
@@ -462,12 +456,18 @@ fn tasks_run_on_while_their_worker_is_updated() {
     let start = || {
         let log = std::fs::File::options().create(true).append(true).open(&log).expect("a file");
         let mut worker = synod(&at, &worker);
-        worker.arg(&folder).stdout(Stdio::null()).stderr(log).spawn().map(Proxy).expect("it starts")
+        worker
+            .arg(&folder)
+            .stdout(Stdio::null())
+            .stderr(log)
+            .spawn()
+            .map(Process)
+            .expect("it starts")
     };
     let told = || std::fs::read_to_string(&log).unwrap_or_default();
     let mut worker = start();
     let mut proxy = synod(&at, &["proxy", "--listen", &front, "--pages", &pages, "--dns", &dns]);
-    let _proxy = proxy.stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(Proxy);
+    let _proxy = proxy.stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(Process);
     until("the worker", || text(&run(&at, &["job", "nodes"]).stdout).starts_with("w "));
     well(&deploy(&at, "v1", &[]));
     let get = || try_http(&front, "GET", "/web/", "", b"").map_or(String::new(), |got| got.1);

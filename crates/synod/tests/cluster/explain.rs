@@ -18,6 +18,7 @@ use serde_json::Value;
 use stage::Stage;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use synod_testkit::skip;
 
 /// Part of the faults whose cause and place have to be named.
 const RIGHT: f64 = 0.9;
@@ -44,7 +45,8 @@ fn faults_are_named() {
         names => names.split(',').any(|name| fault.name.contains(name)),
     };
     if !FAULTS.iter().any(|fault| is_asked(&fault)) {
-        return assert!(postmortems::has(&asked), "no fault has a name with {asked:?}");
+        assert!(postmortems::has(&asked), "no fault has a name with {asked:?}");
+        skip("SYNOD_FAULTS selects postmortems only");
     }
     let mut stage = Stage::new();
     let load = Load::start(&stage.cluster, Duration::from_millis(50));
@@ -83,7 +85,7 @@ fn faults_are_named() {
 /// Somebody looks at the console and says what is wrong. `SYNOD_GUESSES` is a folder: each fault has its
 /// console's address in `console`, and lasts until `guess` is there; `faults` gets both at the end.
 #[test]
-#[ignore = "somebody has to look meanwhile"]
+#[ignore = "interactive: a person reads the console"]
 fn faults_that_somebody_names_by_the_console() {
     let folder = std::env::var("SYNOD_GUESSES").expect("SYNOD_GUESSES names a folder");
     let folder = Path::new(&folder);
@@ -125,14 +127,15 @@ fn faults_that_somebody_names_by_the_console() {
 #[test]
 fn a_cluster_that_is_gone_is_explained_from_its_files() {
     let mut cluster = Cluster::start(3);
-    // Its record begins with the first second.
-    std::thread::sleep(Duration::from_secs(3));
-    (0..3).for_each(|i| cluster.kill(i));
     let program = Path::new(env!("CARGO_BIN_EXE_synod"));
+    let dir = cluster.nodes[1].dir.display().to_string();
+    until("the record of all nodes", || {
+        output(program, &["explain", "--data-dir", &dir]).1.contains("3 of 3 nodes")
+    });
+    (0..3).for_each(|i| cluster.kill(i));
     let (ok, _, err) = output(program, &["explain", "--endpoints", &cluster.endpoints()]);
     assert!(!ok && err.contains("--data-dir"), "{err}");
     // What one noted is enough to know how the others were.
-    let dir = cluster.nodes[1].dir.display().to_string();
     let (ok, out, err) = output(program, &["explain", "--data-dir", &dir]);
     assert!(ok, "{out}{err}");
     assert!(out.contains("the last that") && out.contains("Before that:"), "{out}");

@@ -7,7 +7,7 @@ use common::load::{Load, check};
 use common::{Cluster, Mounted, block_on, flip_bits};
 use std::time::{Duration, Instant};
 use synod_etcd_proto::etcdserverpb as pb;
-use synod_testkit::scaled;
+use synod_testkit::{scaled, wait_until};
 
 /// A member that came back without its data takes its old place once it is in
 /// sync: three members, none a learner.
@@ -216,9 +216,8 @@ fn whole_data_are_not_set_aside_and_a_lost_majority_makes_no_new_cluster() {
     assert!(cluster.status(0).is_none() && cluster.status(1).is_none());
     // The third has the data, and nobody to agree with. It is whole, whatever it is told.
     cluster.spawn_with(2, &["--rebuild"]);
-    std::thread::sleep(Duration::from_secs(2));
+    wait_until("the check of its data", || cluster.log(2).contains("the data are whole"));
     assert!(!aside(&cluster, 2));
-    assert!(cluster.log(2).contains("the data are whole"), "{}", cluster.log(2));
     assert_eq!(cluster.status(2).map_or(0, |s| s.leader), 0);
 }
 

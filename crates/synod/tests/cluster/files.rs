@@ -8,12 +8,13 @@ mod example;
 
 use common::Cluster;
 use common::shell::{run, synod};
+use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use synod_client::{Client, Error, Expect, FileEventKind, Session, SessionOptions, SetOptions};
-use synod_testkit::scaled;
+use synod_testkit::{Process, scaled};
 
 fn said(endpoints: &str, args: &[&str]) -> String {
     let output = run(endpoints, args);
@@ -92,15 +93,14 @@ fn files_by_commands() {
     refused(&at, &["file", "del", "a"], "has children");
     said(&at, &["file", "del", "a/b"]);
     refused(&at, &["file", "del", "a/b"], "there is no node");
-    let watch = synod(&at, &["file", "watch", "a", "--events", "2"])
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("it starts");
-    std::thread::sleep(Duration::from_secs(1));
+    let mut watch = synod(&at, &["file", "watch", "a", "--events", "2"]);
+    let mut watch = Process::spawn(watch.stdout(Stdio::piped()));
+    let mut events = BufReader::new(watch.0.stdout.take().expect("a pipe")).lines();
+    let mut next = || events.next().expect("an event").expect("a line");
+    assert!(next().contains(" begun "));
     said(&at, &["file", "set", "a/c", ""]);
-    let seen = watch.wait_with_output().expect("its end");
-    let seen = String::from_utf8_lossy(&seen.stdout).into_owned();
-    assert!(seen.contains(" begun ") && seen.contains(" child-added c"), "{seen}");
+    assert!(next().contains(" child-added c"));
+    assert!(watch.0.wait().expect("its end").success());
     // etcd's own commands leave them alone.
     refused(&at, &["put", "synod/file/node/01/a", "x"], "File calls only");
     refused(&at, &["del", "--prefix", ""], "nothing was deleted");
@@ -349,7 +349,6 @@ struct Following {
 
 impl Following {
     fn of(mut child: std::process::Child) -> Following {
-        use std::io::{BufRead, BufReader};
         let out = BufReader::new(child.stdout.take().expect("its output"));
         let (tx, lines) = std::sync::mpsc::channel();
         std::thread::spawn(move || {

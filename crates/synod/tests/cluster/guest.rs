@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use synod_testkit::scaled;
+use synod_testkit::{require_peer, scaled};
 
 /// Such a guest needs half a minute.
 const WITHIN: Duration = Duration::from_secs(180);
@@ -14,7 +14,7 @@ const WITHIN: Duration = Duration::from_secs(180);
 fn tasks_are_held_to_their_limits_by_version_2_of_the_groups() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR"));
     let linux = source.join("../../target/peers/deb/user-mode-linux/usr/bin/linux.uml");
-    assert!(linux.exists(), "the guest is missing: run `cargo xtask peers` first");
+    require_peer(&linux);
     let folder = tempfile::tempdir().expect("a folder");
     let script = source.join("tests/cluster/common/guest.sh");
     let peer = |path: &str| source.join("../../target/peers/deb").join(path);
@@ -53,9 +53,8 @@ fn tasks_are_held_to_their_limits_by_version_2_of_the_groups() {
     ] {
         assert!(told.contains(words), "no {words:?} in:\n{told}");
     }
-    // Who has nine times the part of the only processor does more.
-    let turns = told.lines().filter_map(|line| line.strip_prefix("turns ")?.parse::<u32>().ok());
-    let turns: Vec<u32> = turns.collect();
-    let (most, least) = (turns.iter().max(), turns.iter().min());
-    assert!(turns.len() == 2 && most > least.map(|least| 2 * least).as_ref(), "{turns:?}:\n{told}");
+    // The weights are 1 and 9.
+    let ticks = told.lines().find_map(|line| line.strip_prefix("cpu ticks ")?.split_once(' '));
+    let ticks = ticks.and_then(|(a, b)| a.parse::<u32>().ok().zip(b.parse::<u32>().ok()));
+    assert!(ticks.is_some_and(|(tenth, rest)| tenth > 0 && rest > 4 * tenth), "{told}");
 }

@@ -6,10 +6,10 @@ use crate::common;
 use common::Cluster;
 use common::shell::{from_a_shell, run, synod, text, until};
 use std::io::{BufRead, BufReader, Write};
-use synod_testkit::scaled;
+use synod_testkit::{Process, require_root, scaled};
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 fn signal(process: u32, name: &str) {
@@ -43,16 +43,6 @@ fn number(path: &Path) -> u32 {
     let read = || std::fs::read_to_string(path).ok().filter(|text| text.ends_with('\n'));
     until("a number in a file", || read().is_some());
     read().and_then(|text| text.trim().parse().ok()).expect("a number")
-}
-
-/// A process, ended when dropped.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 fn code(process: &mut Process) -> Option<i32> {
@@ -234,6 +224,7 @@ fn no_command_begins_on_a_lock_that_was_lost_meanwhile() {
 /// The first process of a container gets all that have lost their parents.
 #[test]
 fn an_agent_that_is_the_first_process_keeps_no_zombies() {
+    require_root("create a PID namespace");
     let b = Bench::of(1);
     let work = "for i in 1 2 3 4 5; do (sleep 0.1 &); done; echo $$ >\"$LOG\"; \
                 while :; do sleep 1; done";

@@ -406,7 +406,9 @@ fn a_waiter_goes_on_at_another_member() {
         let lock = two.lock("x").await;
         (lock, two)
     });
-    std::thread::sleep(Duration::from_millis(300));
+    until("the waiter", || {
+        text(&run(&endpoints[1], &["lock", "x", "--show"]).stdout).contains("waits")
+    });
     cluster.kill(follower);
     std::thread::sleep(Duration::from_millis(500));
     runtime.block_on(async {

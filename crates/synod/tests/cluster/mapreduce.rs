@@ -12,7 +12,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use synod_testkit::scaled;
+use synod_testkit::{require_root, scaled};
 
 const SYNOD: &str = env!("CARGO_BIN_EXE_synod");
 
@@ -249,10 +249,7 @@ fn input_and_output_in_buckets() {
 #[test]
 fn workers_run_as_another_user() {
     const NOBODY: u32 = 65_534;
-    if std::fs::metadata("/proc/self").expect("this process").uid() != 0 {
-        println!("skipped: only root can start a worker as another user");
-        return;
-    }
+    require_root("start a worker as another user");
     let cluster = Cluster::start(3);
     let endpoints = ["--endpoints", &cluster.endpoints()];
     let own = cluster.folder().with_extension("worker");

@@ -4,7 +4,6 @@
 use crate::common;
 
 use common::load::{Load, check};
-use common::postgres::Process;
 use common::shell::{self, run, synod, text};
 use common::{Cluster, block_on, etcdctls, output, peers};
 use std::io::{BufRead, BufReader};
@@ -15,7 +14,7 @@ use synod_client::{Change, Client, SessionOptions};
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::synod::v1;
 use synod_etcd_proto::synod::v1::lock_client::LockClient;
-use synod_testkit::scaled;
+use synod_testkit::{Process, require_peer, scaled};
 
 fn ctl(program: &Path, endpoints: &str, args: &[&str]) -> (bool, String) {
     let mut all = vec!["--endpoints", endpoints];
@@ -178,7 +177,7 @@ fn a_returning_member_elects_those_who_got_a_vote_meanwhile() {
 #[test]
 fn the_rust_client() {
     let program = peers().join("rust/debug/rust-client");
-    assert!(program.exists(), "{} is missing: run `cargo xtask peers`", program.display());
+    require_peer(&program);
     let mut cluster = Cluster::start(3);
     let three = cluster.endpoints();
     let new = cluster.add_node();

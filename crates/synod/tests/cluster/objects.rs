@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 use synod_etcd_proto::etcdserverpb as pb;
+use synod_testkit::require_peer;
 
 /// A file of more than the 8 MiB from which on the client sends parts.
 const LARGE: usize = 21 << 20;
@@ -133,7 +134,7 @@ impl Aws {
     pub fn of(cluster: &Cluster) -> Aws {
         let peers = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/peers");
         let program = peers.join("aws/bin/aws");
-        assert!(program.exists(), "awscli is missing: run `cargo xtask peers` first");
+        require_peer(&program);
         let mut keys = String::new();
         until("the keys", || {
             let out = run(&cluster.endpoints(), &["object", "key"]);

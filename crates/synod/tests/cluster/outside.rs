@@ -3,7 +3,7 @@
 #[path = "../../../client/examples/outside.rs"]
 mod example;
 
-use crate::common::postgres::{Postgres, Process, programs};
+use crate::common::postgres::{Postgres, programs};
 use crate::common::shell::{from_a_shell, text, until};
 use crate::common::{Cluster, block_on, fault_time};
 use std::collections::BTreeSet;
@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 use synod_base::Rng;
 use synod_client::{Change, Client, Session, SessionOptions};
+use synod_testkit::Process;
 
 const TRANSFERS: usize = 40;
 const EACH: i64 = 1_000;
@@ -65,7 +66,7 @@ fn left(endpoints: &str, prefix: &str) -> BTreeSet<String> {
 
 #[test]
 fn what_two_postgresqls_have_prepared_is_done_in_both_or_in_none() {
-    let Some(programs) = programs() else { return };
+    let programs = programs();
     let cluster = Cluster::start(3);
     let both = [start(&programs, "left"), start(&programs, "right")];
     let resolve = |server: &Postgres| {
@@ -141,7 +142,7 @@ fn the_clients_example_runs_and_leaves_no_decision() {
 
 #[test]
 fn what_is_not_known_for_sure_is_left_as_it_is() {
-    let Some(programs) = programs() else { return };
+    let programs = programs();
     let cluster = Cluster::start(1);
     let endpoints = cluster.endpoints();
     let servers = with_standby(&programs, "left");
@@ -301,7 +302,7 @@ impl Drop for Ends<'_> {
 
 #[test]
 fn no_half_transaction_while_databases_drivers_and_resolvers_are_killed() {
-    let Some(programs) = programs() else { return };
+    let programs = programs();
     let mut cluster = Cluster::start(3);
     let endpoints = cluster.endpoints();
     let both = [with_standby(&programs, "left"), with_standby(&programs, "right")];

@@ -9,7 +9,7 @@ use serde_json::Value;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-use synod_testkit::scaled;
+use synod_testkit::{require_peer, scaled};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Quick scrapes, so that nobody waits long.
@@ -17,7 +17,7 @@ const SETTINGS: [&str; 4] = ["--monitor-scrape-ms", "200", "--monitor-sync-ms", 
 
 fn program(name: &str) -> PathBuf {
     let program = peers().join("deb/prometheus/usr/bin").join(name);
-    assert!(program.exists(), "{} is missing: run `cargo xtask peers`", program.display());
+    require_peer(&program);
     program
 }
 

@@ -1,15 +1,20 @@
-//! Nodes are replaced one after another while clients go on, as in an upgrade.
+//! Rolling restarts and upgrades under load, as `docs/operate/upgrade.md` describes them.
 
 use crate::common;
+use crate::deploy::{Stops, WEB, load};
 
-use common::{Cluster, peers};
+use common::http::try_http;
+use common::shell::{from_a_shell, text};
+use common::{Cluster, free_ports, output, peers};
+use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
+use synod_testkit::{Process, skip, wait_until};
 
-/// Names a program of an older release, from which the nodes are upgraded.
-const OLDER: &str = "SYNOD_OLDER";
+const CURRENT: &str = env!("CARGO_BIN_EXE_synod");
 
 /// `rolling.py` beside a cluster.
 struct Clients(Child, BufReader<std::process::ChildStdout>);
@@ -41,48 +46,129 @@ impl Clients {
     }
 }
 
-fn replace_all(cluster: &mut Cluster) -> serde_json::Value {
+/// Waits until the node has applied more of the clients' writes.
+fn wait_for_writes(cluster: &Cluster, node: usize) {
+    let revision = || cluster.status(node).and_then(|s| s.header).map_or(0, |h| h.revision);
+    let target = revision() + 300;
+    wait_until("more writes", || revision() >= target);
+}
+
+/// Restarts each node with the current binary, the leader last, and checks what the clients saw.
+fn replace_all(cluster: &mut Cluster) {
     let clients = Clients::start(cluster);
-    std::thread::sleep(Duration::from_secs(2));
-    // The leader last.
     let leader = cluster.leader();
+    wait_for_writes(cluster, leader);
     let others = (0..cluster.nodes.len()).filter(|i| *i != leader);
     for i in others.chain([leader]).collect::<Vec<_>>() {
         cluster.signal(i, "-TERM");
         assert!(cluster.wait_end(i, Duration::from_secs(15)), "{}", cluster.log(i));
         cluster.program = None;
         cluster.spawn(i);
-        cluster.wait_node(i);
-        std::thread::sleep(Duration::from_secs(2));
+        wait_until("the node to be ready", || {
+            output(Path::new(CURRENT), &["status", "--ready", "--endpoints", &cluster.endpoint(i)])
+                .0
+        });
+        // Longer than the clients' reconnect backoff, so they use the node before the next one stops.
+        std::thread::sleep(Duration::from_secs(1));
+        wait_for_writes(cluster, i);
     }
     let seen = clients.finish();
     println!("{seen}");
-    assert!(seen["calls"].as_u64() > Some(500), "{seen}");
+    assert!(seen["acknowledged"].as_u64() > Some(1_000), "{seen}");
+    assert_eq!((&seen["lost"], &seen["unseen"]), (&0.into(), &0.into()), "{seen}");
+    assert_eq!(seen["lease_kept"], true, "{seen}");
+    assert_eq!(seen["failed"], serde_json::json!([]), "{seen}");
     assert_eq!(seen["failed_again"], serde_json::json!([]), "{seen}");
-    assert_eq!((&seen["unseen"], &seen["lease_kept"]), (&0.into(), &true.into()), "{seen}");
-    seen
 }
 
 #[test]
 fn no_call_fails_while_all_nodes_are_replaced() {
     let mut cluster = Cluster::start(3);
-    let seen = replace_all(&mut cluster);
-    assert_eq!(seen["failed"], serde_json::json!([]), "{seen}");
-    // Nobody is told that something is wrong.
+    replace_all(&mut cluster);
     let logs: String = (0..3).map(|i| cluster.log(i)).collect();
     let incidents: Vec<&str> = logs.lines().filter(|l| l.contains("an incident began")).collect();
     assert_eq!(incidents, [""; 0]);
 }
 
-/// From the first release, whose nodes cut their clients' connections.
+/// Replaces the installed binary as a package manager does, without touching running processes.
+fn install(binary: &Path, installed: &Path) {
+    let staged = installed.with_extension("new");
+    std::fs::copy(binary, &staged).expect("a copy");
+    std::fs::rename(staged, installed).expect("renamed");
+}
+
+/// Voters, worker, balancer and service all start on the previous release.
 #[test]
-fn calls_that_fail_in_an_upgrade_succeed_when_repeated() {
-    let Some(older) = std::env::var_os(OLDER).map(PathBuf::from) else {
-        println!("skipped: {OLDER} names no program");
-        return;
+fn an_upgrade_from_the_previous_release_loses_no_write_and_no_request() {
+    let Some(previous) = std::env::var_os("SYNOD_OLDER").map(PathBuf::from) else {
+        skip("needs the previous release in SYNOD_OLDER (cargo xtask test --cluster builds it)");
     };
     let mut cluster = Cluster::prepare(3, &[]);
-    cluster.program = Some(older);
+    cluster.program = Some(previous.clone());
     cluster.start_all();
-    replace_all(&mut cluster);
+    let (endpoints, installed) = (cluster.endpoints(), cluster.folder().join("synod"));
+    install(&previous, &installed);
+    let synod = |args: &[&str]| {
+        let mut command = from_a_shell(installed.to_str().expect("a path"));
+        command.env("SYNOD_ENDPOINTS", &endpoints).args(args).stdin(Stdio::null());
+        command
+    };
+    let succeed = |args: &[&str]| {
+        let done = synod(args).output().expect("synod runs");
+        assert!(done.status.success(), "{args:?}: {}", text(&done.stderr));
+        text(&done.stdout)
+    };
+    let deploy = |version| {
+        let options = ["deploy", "web", "--count", "2", "--cores", "0.1", "--check-path", "/up"];
+        succeed(&[&options[..], &["--command", "python3", "-c", WEB, version]].concat())
+    };
+
+    let mut ports = free_ports(10);
+    ports.sort_unstable();
+    let [listen, front, pages, dns] = [0, 1, 2, 3].map(|i| format!("127.0.0.1:{}", ports[i]));
+    let offer = format!("ports={}-{}", ports[4], ports[9]);
+    let (data, log) = (cluster.folder().join("worker"), cluster.folder().join("worker.log"));
+    let mut worker = synod(&["worker", "--name", "w", "--listen", &listen, "--job-offer", &offer]);
+    worker.arg("--data-dir").arg(data).stderr(std::fs::File::create(&log).expect("a log"));
+    let worker = Process::spawn(&mut worker);
+    let _proxy = Process::spawn(&mut synod(&[
+        "proxy", "--listen", &front, "--pages", &pages, "--dns", &dns,
+    ]));
+    wait_until("the worker", || succeed(&["job", "nodes"]).starts_with("w "));
+    deploy("v1");
+    // Each response has the version and the process ID.
+    let instances = || {
+        let get = |_| try_http(&front, "GET", "/web/", "", b"").ok().filter(|got| got.0 == 200);
+        (0..8).filter_map(get).map(|(_, body)| body).collect::<BTreeSet<String>>()
+    };
+    wait_until("both instances", || instances().len() == 2);
+    let before = instances();
+
+    let (stop, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let failed: Vec<String> = std::thread::scope(|scope| {
+        let stops = Stops(&stop);
+        let clients = [(); 3].map(|()| scope.spawn(|| load(&front, "/web/", &stop, &answered)));
+        replace_all(&mut cluster);
+
+        install(Path::new(CURRENT), &installed);
+        worker.signal("USR2");
+        let adopted =
+            || std::fs::read_to_string(&log).expect("a log").matches("goes on at w").count();
+        wait_until("the new worker to adopt both instances", || adopted() == 2);
+        let running = std::fs::read_link(format!("/proc/{}/exe", worker.0.id()));
+        assert_eq!(running.expect("the worker runs"), installed, "it runs the deleted binary");
+        wait_until("the same two processes", || instances() == before);
+
+        // The new scheduler and worker update what the previous release deployed.
+        deploy("v2");
+        wait_until("the new version", || {
+            instances().iter().filter(|i| i.starts_with("v2 ")).count() == 2
+        });
+        drop(stops);
+        clients.into_iter().flat_map(|client| client.join().expect("a client")).collect()
+    });
+    println!("the service answered {answered:?} requests");
+    assert_eq!(failed, Vec::<String>::new(), "of {answered:?}");
+    assert!(answered.load(SeqCst) > 100, "{answered:?}");
+    succeed(&["job", "stop", "web"]);
 }

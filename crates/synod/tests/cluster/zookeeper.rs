@@ -1,12 +1,12 @@
 //! Programs that want a ZooKeeper, and find Synod's nodes.
 
-use crate::common::postgres::Process;
 use crate::common::shell::{text, until};
 use crate::common::{Cluster, fault_time, free_ports, peers};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+use synod_testkit::{Process, require_peer, require_program};
 
 /// Kafka's commands end by themselves within this.
 const WITHIN_MS: &str = "60000";
@@ -28,7 +28,7 @@ fn common(file: &str) -> PathBuf {
 
 fn python() -> Command {
     let program = peers().join("kazoo/bin/python");
-    assert!(program.exists(), "kazoo is missing: run `cargo xtask peers` first");
+    require_peer(&program);
     Command::new(program)
 }
 
@@ -88,8 +88,8 @@ fn numbers_and_counts_are_right_whichever_nodes_were_killed() {
 fn hbase_goes_on_while_nodes_are_killed_one_after_another() {
     let (mut cluster, at) = start();
     let jars = peers().join("hbase/lib");
-    assert!(jars.exists(), "HBase is missing: run `cargo xtask peers` first");
-    let mut java = Command::new("java");
+    require_peer(&jars);
+    let mut java = Command::new(require_program("java", "apt-get install default-jdk-headless"));
     java.args(["-Xmx1g", "-XX:TieredStopAtLevel=1", "-cp", &format!("{}/*", jars.display())]);
     for part in ["java.nio", "sun.nio.ch", "java.lang", "java.lang.reflect", "jdk.internal.misc"] {
         java.arg(format!("--add-opens=java.base/{part}=ALL-UNNAMED"));
@@ -104,14 +104,14 @@ const SUPER_TEST: &str = "super:D/InIHSb7yEEbrWz8b9l71RjZJU=";
 /// A real ZooKeeper; gives where it listens.
 fn start_judge(dir: &Path) -> (Process, String) {
     let jars = peers().join("zookeeper/lib");
-    assert!(jars.exists(), "ZooKeeper is missing: run `cargo xtask peers` first");
+    require_peer(&jars);
     let (port, settings) = (free_ports(1)[0], dir.join("zoo.cfg"));
     let written = format!(
         "dataDir={}\nclientPortAddress=127.0.0.1\nclientPort={port}\nadmin.enableServer=false\n",
         dir.display()
     );
     std::fs::write(&settings, written).expect("written");
-    let mut java = Command::new("java");
+    let mut java = Command::new(require_program("java", "apt-get install default-jdk-headless"));
     java.args(["-Xmx200m", "-XX:TieredStopAtLevel=1", "-cp", &format!("{}/*", jars.display())]);
     java.arg(format!("-Dzookeeper.DigestAuthenticationProvider.superDigest={SUPER_TEST}"));
     java.arg("org.apache.zookeeper.server.ZooKeeperServerMain").arg(settings);
@@ -182,7 +182,8 @@ struct Kafka {
 
 impl Kafka {
     fn java(&self, class: &str) -> Command {
-        let mut java = Command::new("java");
+        let mut java =
+            Command::new(require_program("java", "apt-get install default-jdk-headless"));
         java.args(["-Xmx400m", "-XX:TieredStopAtLevel=1", "-cp", &self.jars]);
         let log = self.dir.join("log4j.properties");
         java.arg(format!("-Dlog4j.configuration=file:{}", log.display())).arg(class);
@@ -229,7 +230,7 @@ impl Kafka {
 fn kafka_goes_on_while_nodes_are_killed_one_after_another() {
     let (mut cluster, zookeeper) = start();
     let jars = peers().join("kafka/lib");
-    assert!(jars.exists(), "Kafka is missing: run `cargo xtask peers` first");
+    require_peer(&jars);
     let dir = cluster.folder().join("kafka");
     std::fs::create_dir(&dir).expect("a folder");
     let at = format!("127.0.0.1:{}", free_ports(1)[0]);

@@ -3,9 +3,9 @@
 
 use crate::common::{etcdctl, free_ports, output};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use synod_testkit::scaled;
+use synod_testkit::{Process, scaled};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -70,15 +70,6 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/synod/node/log?name=a", "root"),
     ("GET", "/unheard", "root"),
 ];
-
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 fn spawn(dir: &Path, args: &[&str]) -> Process {
     let log = std::fs::File::create(dir.join(format!("{}.log", args[0]))).expect("a log");

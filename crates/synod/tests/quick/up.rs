@@ -8,7 +8,7 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-use synod_testkit::scaled;
+use synod_testkit::{require_root, scaled, wait_until};
 
 /// Brings the namespace's loopback up, then becomes the command.
 const IN_NAMESPACE: &str = "import fcntl, os, socket, struct, sys
@@ -24,6 +24,7 @@ struct Up {
 impl Up {
     /// Until it says so.
     fn start(dir: &Path, more: &[&str], until: &str) -> Up {
+        require_root("create a network namespace");
         let log = dir.join("up.log");
         let process = Command::new("unshare")
             .args(["--net", "python3", "-c", IN_NAMESPACE, env!("CARGO_BIN_EXE_synod"), "up"])
@@ -146,6 +147,7 @@ fn up_keeps_the_ports_that_it_was_given() {
 /// Somebody reads the first lines only, or the terminal is closed.
 #[test]
 fn up_goes_on_when_nobody_reads() {
+    require_root("create a network namespace");
     let folder = tempfile::tempdir().expect("a folder");
     let dir = folder.path();
     let mut process = Command::new("unshare")
@@ -167,7 +169,8 @@ fn up_goes_on_when_nobody_reads() {
         ours.then(|| p.file_name().to_string_lossy().into_owned())
     });
     assert!(output(Path::new("kill"), &["-9", &newest.expect("a node")]).0);
-    // It looks after them every 300 ms, and tells.
+    wait_until("the node to end", || up.nodes() == 2);
+    // `up` checks its nodes every 300 ms, and must survive reporting the loss to a closed pipe.
     std::thread::sleep(Duration::from_secs(1));
     assert_eq!(up.nodes(), 2);
     up.run(&["put", "k", "v"]);

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use synod_door_prom::{Monitor, Settings, Surroundings};
-use synod_testkit::scaled;
+use synod_testkit::{require_peer, scaled};
 
 /// Between two samples, ms.
 const BASE_STEP: i64 = 15_000;
@@ -328,7 +328,7 @@ impl Prometheus {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let packaged = root.join("target/peers/deb/prometheus/usr/bin");
         let program = newer().unwrap_or(packaged).join("prometheus");
-        assert!(program.exists(), "{} is missing: run `cargo xtask peers`", program.display());
+        require_peer(&program);
         let log = std::fs::File::create(dir.path().join("log")).expect("a log");
         let process = Command::new(program)
             .current_dir(dir.path())

@@ -9,6 +9,7 @@ use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use synod_door_prom::config::Config;
+use synod_testkit::require_peer;
 
 /// Files that configurations name.
 const NAMED: &[(&str, &str)] = &[
@@ -117,7 +118,7 @@ fn differs(text: &str) -> bool {
 fn promtool() -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let program: PathBuf = root.join("target/peers/deb/prometheus/usr/bin/promtool");
-    assert!(program.exists(), "{} is missing: run `cargo xtask peers`", program.display());
+    require_peer(&program);
     program
 }
 

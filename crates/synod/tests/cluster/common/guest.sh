@@ -18,14 +18,20 @@ run() { name=$1; shift; "$PROGRAM" job run --name "$name" "$@"; echo "$name ends
   # A daemon of its own session, whose parent is gone.
   run daemon --command sh -c 'setsid sh -c "sleep 4242 & sleep 4243" >/dev/null 2>&1 & sleep 0.5'
   sleep 1; echo "daemons left: $(pgrep -f 'sleep 424' | wc -l)"
-  spin='i=0; end=$(($(date +%s) + 6)); while [ $(date +%s) -lt $end ]; do j=0; while [ $j -lt 500 ]; do j=$((j+1)); done; i=$((i+1)); done; echo "turns $i"'
   # An image: in the same groups.
   export $("$PROGRAM" object key)
   python3 "$PUSH" http://127.0.0.1:9000 tools:1 "$BUSYBOX"
   run image --image tools:1 --command 'read group </proc/self/cgroup; echo "its group is $group"; exit 3'
-  # Both want the only processor.
-  run tenth --cores 0.1 --memory 64MiB --command sh -c "$spin" & tenth=$!
-  run rest --cores 0.9 --memory 64MiB --command sh -c "$spin"; wait $tenth
+  # Both tasks want the only processor. Their CPU times are compared over the same interval.
+  spin='echo $$ >"$0.pid"; until [ -e "${0%/*}/stop" ]; do :; done'
+  run tenth --cores 0.1 --memory 64MiB --command sh -c "$spin" "$FOLDER/tenth" & tenth=$!
+  run rest --cores 0.9 --memory 64MiB --command sh -c "$spin" "$FOLDER/rest" & rest=$!
+  until [ -s tenth.pid ] && [ -s rest.pid ]; do sleep 0.2; done
+  ticks() { awk '{ print $14 + $15 }' "/proc/$(cat "$1.pid")/stat"; }
+  a=$(ticks tenth) b=$(ticks rest)
+  until [ $(($(ticks tenth) - a + $(ticks rest) - b)) -ge 300 ]; do sleep 1; done
+  echo "cpu ticks $(($(ticks tenth) - a)) $(($(ticks rest) - b))"
+  touch stop; wait $tenth $rest
 } >told 2>&1
 sync
 echo o >/proc/sysrq-trigger

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
 use synod_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use synod_testkit::scaled;
+use synod_testkit::{require_peer, require_root, scaled};
 use tonic::transport::{Channel, Endpoint};
 use wire::Wire;
 
@@ -349,6 +349,7 @@ pub struct Mounted(PathBuf);
 
 impl Mounted {
     pub fn new(dir: &Path, size: &str) -> Mounted {
+        require_root("mount a tmpfs");
         std::fs::create_dir_all(dir).expect("folder");
         let mounted = Mounted(dir.to_owned());
         mounted.mount(&format!("size={size}"));
@@ -366,7 +367,7 @@ impl Mounted {
     fn mount(&self, options: &str) {
         let mut mount = Command::new("mount");
         let done = mount.args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(&self.0).status();
-        assert!(done.expect("mount").success(), "this test mounts a tmpfs, which needs root");
+        assert!(done.expect("mount").success(), "cannot mount a tmpfs");
     }
 }
 
@@ -452,10 +453,7 @@ pub fn block_on<F: Future>(future: F) -> F::Output {
 /// The folder of the real clients.
 pub fn peers() -> PathBuf {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/peers");
-    assert!(
-        dir.join("py/bin/python").exists(),
-        "the real clients are missing: run `cargo xtask peers` (or `cargo xtask test`) first"
-    );
+    require_peer(&dir.join("py/bin/python"));
     dir
 }
 
@@ -463,7 +461,7 @@ pub fn peers() -> PathBuf {
 pub fn etcdctl() -> PathBuf {
     let peers = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/peers");
     let program = peers.join("deb/etcd-client/usr/bin/etcdctl");
-    assert!(program.exists(), "etcdctl is missing: run `cargo xtask test` first");
+    require_peer(&program);
     program
 }
 
@@ -472,7 +470,7 @@ pub fn etcdctls() -> Vec<PathBuf> {
     let debian = etcdctl();
     let pypi = peers().join("py/bin/etcdctl");
     for program in [&debian, &pypi] {
-        assert!(program.exists(), "{} is missing: run `cargo xtask peers`", program.display());
+        require_peer(&program);
     }
     vec![debian, pypi]
 }

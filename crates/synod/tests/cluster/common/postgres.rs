@@ -3,18 +3,9 @@
 use super::free_ports;
 use super::shell::until;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::sync::{Mutex, MutexGuard};
-
-/// A process that ends with the test.
-pub struct Process(pub Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
+use synod_testkit::{Process, skip};
 
 pub struct Postgres {
     pub name: &'static str,
@@ -24,15 +15,12 @@ pub struct Postgres {
     dir: tempfile::TempDir,
 }
 
-/// The programs of PostgreSQL's newest version here.
-pub fn programs() -> Option<PathBuf> {
-    let versions = std::fs::read_dir("/usr/lib/postgresql").ok()?.flatten();
+/// Returns the directory of the newest installed PostgreSQL, or skips the test.
+pub fn programs() -> PathBuf {
+    let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let programs = versions.map(|version| version.path().join("bin"));
-    let found = programs.filter(|bin| bin.join("postgres").exists()).max();
-    if found.is_none() {
-        println!("skipped: no PostgreSQL is here (apt-get install postgresql)");
-    }
-    found
+    let newest = programs.filter(|bin| bin.join("postgres").exists()).max();
+    newest.unwrap_or_else(|| skip("needs PostgreSQL (apt-get install postgresql)"))
 }
 
 /// The server refuses to run as root.

@@ -2,7 +2,7 @@
 
 rolling.py HOST:PORT...: writes and reads over one connection to each node, watches what is written and keeps a
 lease, until its input ends. Then it prints as JSON what went wrong: calls that failed, those that failed again when
-they were repeated, writes that the watch did not see, and whether the lease was lost.
+they were repeated, acknowledged writes that are gone or that the watch did not see, and whether the lease was lost.
 """
 
 import json
@@ -29,6 +29,7 @@ class Clients:
         options = [
             ("grpc.lb_policy_name", "round_robin"),
             ("grpc.max_reconnect_backoff_ms", 500),
+            ("grpc.max_receive_message_length", -1),
             # Otherwise it is the list of addresses, which is no host.
             ("grpc.default_authority", "synod"),
         ]
@@ -40,6 +41,7 @@ class Clients:
         self.failed: list[str] = []
         self.failed_again: list[str] = []
         self.written: set[int] = set()
+        self.acknowledged: dict[bytes, bytes] = {}
         self.seen: set[int] = set()
         self.streams_ended = 0
 
@@ -56,19 +58,20 @@ class Clients:
         return None
 
     def write(self, number: int) -> None:
-        """Writes a key again and again, and reads it."""
-        key, count = PREFIX + b"%d" % number, 0
+        """Writes new keys, and reads each one back."""
+        count = 0
         while not self.stopped.is_set():
             count += 1
-            value = b"%d" % count
+            key, value = PREFIX + b"%d/%d" % (number, count), b"%d" % count
             done = self.call("put", self.kv.Put, rpc.PutRequest(key=key, value=value))
             if done is None:
                 continue
             with self.lock:
                 self.written.add(done.header.revision)
+                self.acknowledged[key] = value
             found = self.call("get", self.kv.Range, rpc.RangeRequest(key=key))
-            if found is not None and found.kvs[0].value != value:
-                self.failed.append(f"{value!r} was written, and {found.kvs[0].value!r} read")
+            if found is not None and [kv.value for kv in found.kvs] != [value]:
+                self.failed_again.append(f"{key!r} was written, and {found.kvs!r} read")
 
     def watch(self, start: int) -> None:
         """Sees every write, over all streams that end."""
@@ -126,7 +129,10 @@ def main() -> None:
     while clients.written - clients.seen and time.monotonic() < late:
         time.sleep(0.05)
     kept = clients.kv.Range(rpc.RangeRequest(key=b"leased")).count == 1
+    stored = clients.kv.Range(rpc.RangeRequest(key=PREFIX, range_end=PREFIX[:-1] + b"0")).kvs
     result = {
+        "acknowledged": len(clients.acknowledged),
+        "lost": len(clients.acknowledged.items() - {(kv.key, kv.value) for kv in stored}),
         "calls": clients.calls,
         "failed": clients.failed,
         "failed_again": clients.failed_again,

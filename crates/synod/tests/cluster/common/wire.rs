@@ -3,6 +3,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::Mutex;
+use synod_testkit::{require_program, require_root};
 
 /// Namespaces with a device each, and the process that carries packets between them.
 pub struct Wire {
@@ -18,11 +19,13 @@ fn ip(args: &[&str]) -> bool {
 
 impl Wire {
     pub fn between(nodes: usize) -> Wire {
+        require_root("create network namespaces");
+        require_program("ip", "apt-get install iproute2");
         let id = std::process::id();
         let net = id % 250;
         let spaces: Vec<String> = (1..=nodes).map(|i| format!("synod-{id}-{i}")).collect();
         for space in &spaces {
-            assert!(ip(&["netns", "add", space]), "this test makes namespaces, which needs root");
+            assert!(ip(&["netns", "add", space]), "cannot create {space}");
         }
         let program = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/common/wire.py");
         let mut command = Command::new("python3");

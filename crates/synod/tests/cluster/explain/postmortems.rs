@@ -3,7 +3,6 @@
 
 use super::told;
 use crate::common::http::{http, try_http};
-use crate::common::postgres::Process;
 use crate::common::shell::{run, synod, text, until};
 use crate::common::{Cluster, block_on, free_ports};
 use serde_json::Value;
@@ -14,7 +13,7 @@ use std::time::{Duration, Instant};
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
 use synod_etcd_proto::etcdserverpb::watch_client::WatchClient;
-use synod_testkit::scaled;
+use synod_testkit::{Process, scaled, skip};
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::Runtime;
 use tokio_stream::StreamExt;
@@ -432,6 +431,9 @@ fn faults_from_postmortems_are_named() {
         "all" => !NOT_KNOWN.contains(&case.name),
         names => names.split(',').any(|name| case.name.contains(name)),
     };
+    if !CASES.iter().any(|case| is_asked(&case)) {
+        skip("SYNOD_FAULTS selects no postmortem");
+    }
     let mut missed = Vec::new();
     for case in CASES.iter().filter(is_asked) {
         let mut scene = Scene::new(case.settings);

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use synod_promql::{Labels, Matcher, Sample};
+use synod_testkit::require_peer;
 use synod_tsdb::{Blocks, Fault, Files, Head, Limits, OutFile, RealFiles, Refused, Spill, Taken};
 
 /// What a store should hold: the bits of values, by labels and times.
@@ -181,6 +182,6 @@ impl OutFile for SmallFile {
 pub fn program(name: &str) -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let program = root.join("target/peers/deb/prometheus/usr/bin").join(name);
-    assert!(program.exists(), "{} is missing: run `cargo xtask peers`", program.display());
+    require_peer(&program);
     program
 }

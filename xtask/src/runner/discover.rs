@@ -1,0 +1,136 @@
+//! Builds the test executables and lists their tests.
+
+use crate::{forget_xtask, tidy};
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+/// Prefixes of cluster tests that run while no other test does. They measure CPU shares, or expect
+/// the diagnosis to find nothing but the fault that they inject.
+const EXCLUSIVE: [&str; 3] = ["guest::", "explain::faults_are_named", "explain::postmortems::"];
+
+/// One test function.
+#[derive(Clone)]
+pub struct Test {
+    pub package: String,
+    /// The Cargo target: a library, a binary or an integration test.
+    pub target: String,
+    pub name: String,
+    pub(super) package_dir: PathBuf,
+    pub(super) executable: PathBuf,
+}
+
+impl Test {
+    /// Returns whether the name has one of the words, and none that follows a `--skip`.
+    pub fn matches(&self, filters: &[&str]) -> bool {
+        let (mut wanted, mut filters) = (Vec::new(), filters.iter());
+        while let Some(filter) = filters.next() {
+            match *filter {
+                "--skip" if filters.next().is_some_and(|word| self.name.contains(word)) => {
+                    return false;
+                }
+                "--skip" => {}
+                word => wanted.push(word),
+            }
+        }
+        wanted.is_empty() || wanted.iter().any(|word| self.name.contains(word))
+    }
+
+    pub(super) fn is_cpu_bound(&self) -> bool {
+        self.package.strip_prefix("synod-").is_some_and(|name| tidy::PURE.contains(&name))
+    }
+
+    pub(super) fn is_exclusive(&self) -> bool {
+        self.target == "cluster" && EXCLUSIVE.iter().any(|prefix| self.name.starts_with(prefix))
+    }
+
+    #[cfg(test)]
+    pub fn example(package: &str, target: &str, name: &str) -> Test {
+        let [package, target, name] = [package, target, name].map(str::to_owned);
+        Test { package, target, name, package_dir: PathBuf::new(), executable: PathBuf::new() }
+    }
+}
+
+impl fmt::Display for Test {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} {}", self.package, self.target, self.name)
+    }
+}
+
+/// Builds every test target of the packages that `selection` gives to Cargo, and lists the tests.
+pub fn discover(root: &Path, selection: &[&str]) -> Result<Vec<Test>, String> {
+    // Unlike `--tests`, the pattern includes the targets that have `test = false`.
+    let args = [&["test", "--locked", "--no-run", "--lib", "--bins", "--test", "*"], selection];
+    eprintln!("+ cargo {}", args.concat().join(" "));
+    let mut cargo = Command::new("cargo");
+    forget_xtask(&mut cargo);
+    cargo.args(args.concat()).arg("--message-format=json-render-diagnostics").current_dir(root);
+    let mut tests = Vec::new();
+    for executable in stdout_of(&mut cargo)?.lines().filter_map(parse_artifact) {
+        let list = stdout_of(Command::new(&executable.executable).arg("--list"))?;
+        let names = list.lines().filter_map(|line| line.strip_suffix(": test"));
+        tests.extend(names.map(|name| Test { name: name.to_owned(), ..executable.clone() }));
+    }
+    tests.sort_by_cached_key(Test::to_string);
+    Ok(tests)
+}
+
+fn stdout_of(command: &mut Command) -> Result<String, String> {
+    let program = command.get_program().display().to_string();
+    let output = command.stderr(Stdio::inherit()).output();
+    let output = output.map_err(|error| format!("cannot run {program}: {error}"))?;
+    match output.status.success() {
+        true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+        false => Err(format!("{program} failed")),
+    }
+}
+
+/// Parses one of Cargo's JSON messages. Returns a test without a name if it announces a test
+/// executable.
+fn parse_artifact(line: &str) -> Option<Test> {
+    let message: serde_json::Value = serde_json::from_str(line).ok()?;
+    let executable = PathBuf::from(message["executable"].as_str()?);
+    if message["profile"]["test"] != true {
+        return None;
+    }
+    let package_dir = Path::new(message["manifest_path"].as_str()?).parent()?.to_owned();
+    // The ID ends in `#NAME@VERSION`, or in `#VERSION` if the directory has the package's name.
+    let package = match message["package_id"].as_str()?.rsplit_once('#')?.1.split_once('@') {
+        Some((name, _)) => name.to_owned(),
+        None => package_dir.file_name()?.to_str()?.to_owned(),
+    };
+    let target = match message["target"]["kind"][0].as_str()? {
+        "test" => message["target"]["name"].as_str()?.to_owned(),
+        kind => kind.to_owned(),
+    };
+    Some(Test { package, target, name: String::new(), package_dir, executable })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn test_executables_are_recognised() {
+        let parse = |id: &str, kind: &str, test: bool| {
+            let message = serde_json::json!({
+                "package_id": format!("path+file:///w/crates/x{id}"), "executable": "/w/t/x-1",
+                "manifest_path": "/w/crates/x/Cargo.toml", "profile": {"test": test},
+                "target": {"kind": [kind], "name": "it"},
+            });
+            parse_artifact(&message.to_string()).map(|test| test.to_string())
+        };
+        assert_eq!(parse("#synod-x@0.1.0", "test", true).as_deref(), Some("synod-x it "));
+        assert_eq!(parse("#0.1.0", "lib", true).as_deref(), Some("x lib "));
+        assert_eq!(parse("#0.1.0", "bin", false), None);
+        assert!(parse_artifact("{}").is_none());
+    }
+
+    #[test]
+    fn filters_select_and_exclude() {
+        let test = Test::example("synod", "cluster", "locks::shared");
+        assert!(test.matches(&[]) && test.matches(&["jobs", "locks"]));
+        assert!(test.matches(&["--skip", "jobs"]));
+        assert!(!test.matches(&["jobs"]) && !test.matches(&["locks", "--skip", "shared"]));
+    }
+}

@@ -1,0 +1,177 @@
+//! Runs each test in a process of its own, and reports it as passed, skipped or failed.
+//!
+//! Most tests wait for elections, timeouts and other processes, and need the CPU promptly when they
+//! wake up. Tests of the pure crates only compute, so they run beside the others at the lowest
+//! priority.
+
+mod discover;
+mod outcome;
+
+pub use discover::{Test, discover};
+
+use outcome::Outcome;
+use std::io::{Read, Seek};
+use std::process::{Command, Stdio};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+const SLOWEST_LISTED: usize = 10;
+/// A test that runs for so long is named at this interval, so that a hang is visible.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Options for one run of tests.
+#[derive(Clone, Copy, Default)]
+pub struct Runner<'a> {
+    /// Extra environment variables of the tests.
+    pub env: &'a [(&'a str, &'a str)],
+    /// Makes a missing prerequisite a failure.
+    pub strict: bool,
+    /// Prints the output of passed tests too.
+    pub show_output: bool,
+}
+
+struct Finished<'a> {
+    test: &'a Test,
+    outcome: Outcome,
+    duration: Duration,
+}
+
+impl Runner<'_> {
+    /// Runs the tests and prints a summary. Fails if a test fails, or if there is none.
+    pub fn run(&self, tests: &[Test]) -> Result<(), String> {
+        if tests.is_empty() {
+            return Err("no test matches".into());
+        }
+        let (started, jobs) = (Instant::now(), jobs()?);
+        println!("running {} tests", tests.len());
+        let (exclusive, shared): (Vec<_>, Vec<_>) = tests.iter().partition(|t| t.is_exclusive());
+        let (computing, waiting): (Vec<_>, Vec<_>) = shared.iter().partition(|t| t.is_cpu_bound());
+        let mut finished = std::thread::scope(|scope| {
+            let background = scope.spawn(|| self.run_pool(&computing, cores()));
+            let mut finished = self.run_pool(&waiting, jobs);
+            finished.extend(background.join().expect("the runner does not panic"));
+            finished
+        });
+        finished.extend(self.run_pool(&exclusive, 1));
+        self.summarize(finished, started.elapsed())
+    }
+
+    fn run_pool<'t>(&self, tests: &[&'t Test], workers: usize) -> Vec<Finished<'t>> {
+        let queue = Mutex::new(tests.iter().copied());
+        let next = || queue.lock().expect("the runner does not panic").next();
+        let work = || std::iter::from_fn(next).map(|test| self.run_one(test)).collect::<Vec<_>>();
+        std::thread::scope(|scope| {
+            let workers: Vec<_> = (0..workers).map(|_| scope.spawn(work)).collect();
+            workers.into_iter().flat_map(|w| w.join().expect("the runner does not panic")).collect()
+        })
+    }
+
+    fn run_one<'t>(&self, test: &'t Test) -> Finished<'t> {
+        let started = Instant::now();
+        let (outcome, output) = match self.execute(test) {
+            Ok((success, output)) => (Outcome::of(success, &output), output),
+            Err(error) => (Outcome::Failed, format!("cannot run the test: {error}\n")),
+        };
+        let duration = started.elapsed();
+        let shown = if self.show_output || outcome == Outcome::Failed { &*output } else { "" };
+        println!("{shown}{:<7} {:6.1} s  {test}", outcome.label(), duration.as_secs_f64());
+        Finished { test, outcome, duration }
+    }
+
+    /// Returns whether the test's process succeeded, and what it printed.
+    fn execute(&self, test: &Test) -> std::io::Result<(bool, String)> {
+        // A pipe would stay open for as long as any process that the test has left behind.
+        let mut log = tempfile::tempfile()?;
+        let mut child = Command::new("nice")
+            .args(["-n", if test.is_cpu_bound() { "19" } else { "0" }])
+            .arg(&test.executable)
+            .args(["--exact", &test.name, "--nocapture"])
+            .envs(self.env.iter().copied())
+            .env("CARGO_MANIFEST_DIR", &test.package_dir)
+            .current_dir(&test.package_dir)
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log.try_clone()?)
+            .spawn()?;
+        let (started, mut reminder) = (Instant::now(), REMINDER_INTERVAL);
+        let status = loop {
+            if let Some(status) = child.try_wait()? {
+                break status;
+            }
+            if started.elapsed() > reminder {
+                println!("running {:6.1} s  {test}", reminder.as_secs_f64());
+                reminder += REMINDER_INTERVAL;
+            }
+            std::thread::sleep(POLL_INTERVAL.max(started.elapsed() / 100));
+        };
+        let mut output = Vec::new();
+        log.rewind()?;
+        log.read_to_end(&mut output)?;
+        let mut output = String::from_utf8_lossy(&output).into_owned();
+        if !status.success() {
+            output += &format!("the test ended with {status}\n");
+        }
+        Ok((status.success(), output))
+    }
+
+    fn summarize(&self, mut finished: Vec<Finished>, elapsed: Duration) -> Result<(), String> {
+        finished.sort_by_key(|one| std::cmp::Reverse(one.duration));
+        println!("\nslowest tests ({:.0} s in all):", elapsed.as_secs_f64());
+        for one in finished.iter().take(SLOWEST_LISTED) {
+            println!("  {:6.1} s  {}", one.duration.as_secs_f64(), one.test);
+        }
+        let (mut skipped, mut failed) = (Vec::new(), Vec::new());
+        for Finished { test, outcome, .. } in &finished {
+            match outcome {
+                Outcome::Passed => {}
+                Outcome::Failed => failed.push(test.to_string()),
+                Outcome::Skipped(reason) if self.strict => failed.push(format!("{test}: {reason}")),
+                Outcome::Skipped(reason) | Outcome::Ignored(reason) => {
+                    skipped.push(format!("{test}: {reason}"));
+                }
+            }
+        }
+        if !skipped.is_empty() {
+            println!("\nskipped:\n  {}", skipped.join("\n  "));
+        }
+        let passed = finished.len() - skipped.len() - failed.len();
+        println!("\n{passed} passed, {} failed, {} skipped", failed.len(), skipped.len());
+        if failed.is_empty() { Ok(()) } else { Err(format!("failed:\n  {}", failed.join("\n  "))) }
+    }
+}
+
+fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
+/// Returns how many tests run at once, apart from the CPU-bound ones.
+fn jobs() -> Result<usize, String> {
+    let Ok(text) = std::env::var("TEST_JOBS") else { return Ok(cores() + 1) };
+    let jobs = text.parse().ok().filter(|jobs| *jobs > 0);
+    jobs.ok_or_else(|| format!("TEST_JOBS must be a positive number, not {text:?}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_skip_fails_only_a_strict_run() {
+        let test = Test::example("synod", "cluster", "a::b");
+        let summary = |strict, outcome| {
+            let finished = Finished { test: &test, outcome, duration: Duration::ZERO };
+            Runner { strict, ..Runner::default() }.summarize(vec![finished], Duration::ZERO)
+        };
+        assert_eq!(summary(false, Outcome::Skipped("needs root".into())), Ok(()));
+        assert_eq!(summary(true, Outcome::Ignored("interactive".into())), Ok(()));
+        let strict = summary(true, Outcome::Skipped("needs root".into()));
+        assert_eq!(strict, Err("failed:\n  synod cluster a::b: needs root".into()));
+        assert!(summary(false, Outcome::Failed).is_err());
+    }
+
+    #[test]
+    fn an_empty_selection_is_an_error() {
+        assert!(Runner::default().run(&[]).is_err());
+    }
+}

@@ -1,0 +1,76 @@
+//! Classifies a finished test by its exit status and output.
+
+/// Begins the message of `synod_testkit::skip`. A test that leaves out a part prints such a line.
+const SKIP_MARKER: &str = "SKIPPED: ";
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Outcome {
+    Passed,
+    Failed,
+    /// A prerequisite of the test, or of a part of it, is missing.
+    Skipped(String),
+    /// The test has `#[ignore]`: it runs only on request.
+    Ignored(String),
+}
+
+impl Outcome {
+    pub fn of(success: bool, output: &str) -> Outcome {
+        let lines: Vec<&str> = output.lines().collect();
+        // A panic's message is on the line after its location.
+        let panics = || lines.windows(2).filter(|two| two[0].contains(" panicked at "));
+        let only_skips = panics().count() > 0 && panics().all(|p| p[1].starts_with(SKIP_MARKER));
+        if !success && !only_skips {
+            return Outcome::Failed;
+        }
+        let reasons: Vec<&str> = lines.iter().filter_map(|l| l.strip_prefix(SKIP_MARKER)).collect();
+        if !reasons.is_empty() {
+            return Outcome::Skipped(reasons.join("; "));
+        }
+        if output.contains("test result: ok. 1 passed") {
+            return Outcome::Passed;
+        }
+        match output.split_once(" ... ignored") {
+            Some((_, rest)) => {
+                let reason = rest.lines().next().unwrap_or_default().trim_start_matches(", ");
+                Outcome::Ignored(reason.to_owned())
+            }
+            // The process ended before the test did.
+            None => Outcome::Failed,
+        }
+    }
+
+    pub fn label(&self) -> &'static str {
+        match self {
+            Outcome::Passed => "ok",
+            Outcome::Failed => "FAILED",
+            Outcome::Skipped(_) | Outcome::Ignored(_) => "skipped",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PASSED: &str = "test a ... ok\n\ntest result: ok. 1 passed; 0 failed\n";
+    const SKIP: &str = "thread 'a' (7) panicked at a.rs:1:1:\nSKIPPED: needs root\n";
+    const PANIC: &str = "thread 'a' (7) panicked at a.rs:2:1:\nassertion failed\n";
+
+    #[test]
+    fn a_skip_is_never_a_pass() {
+        assert_eq!(Outcome::of(true, PASSED), Outcome::Passed);
+        assert_eq!(Outcome::of(false, SKIP), Outcome::Skipped("needs root".into()));
+        let in_part = format!("SKIPPED: needs dig\n{PASSED}");
+        assert_eq!(Outcome::of(true, &in_part), Outcome::Skipped("needs dig".into()));
+        let ignored = "test a ... ignored, interactive\n\ntest result: ok. 0 passed; 0 failed\n";
+        assert_eq!(Outcome::of(true, ignored), Outcome::Ignored("interactive".into()));
+        assert_eq!(Outcome::of(true, "running 1 test\n"), Outcome::Failed);
+    }
+
+    #[test]
+    fn a_skip_hides_no_failure() {
+        assert_eq!(Outcome::of(false, &format!("{SKIP}{PANIC}")), Outcome::Failed);
+        assert_eq!(Outcome::of(false, &format!("SKIPPED: a part\n{PANIC}")), Outcome::Failed);
+        assert_eq!(Outcome::of(false, "SKIPPED: a part\n"), Outcome::Failed);
+    }
+}
