@@ -1,24 +1,25 @@
 //! The machine's processes: those that one has started, and the end of them all. And this
 //! process's own children, apart from those that it only got because their parents ended.
 
+use rustix::io::Errno;
 use rustix::process::{
     Pid, Signal, WaitOptions, getpgrp, getpid, kill_process, kill_process_group, waitpid,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::{Child, Command, ExitStatus};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// How long it is waited for that all stand still before they are killed: one that waits
-/// for a disk does not.
-const STAND_WITHIN: Duration = Duration::from_millis(100);
-/// Between two looks whether they do.
+/// The pause between two scans while processes are being stopped.
 const LOOK_EVERY: Duration = Duration::from_millis(1);
 /// Orphans often end together: they are looked for once.
 const TOGETHER: Duration = Duration::from_millis(100);
+/// `PF_EXITING` in the flags of `/proc/PID/stat`.
+const EXITING: u64 = 0x4;
 
 /// A process as the system tells of it.
 #[derive(Clone, Copy)]
@@ -27,6 +28,7 @@ pub(crate) struct Process {
     state: char,
     parent: i32,
     group: i32,
+    flags: u64,
     /// When it began: its number may be another's later.
     began: u64,
 }
@@ -34,7 +36,12 @@ pub(crate) struct Process {
 impl Process {
     /// What the system tells of it now.
     pub fn of(pid: Pid) -> Option<Process> {
-        let stat = std::fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
+        Process::read(pid, Path::new(&format!("/proc/{}/stat", pid.as_raw_pid())))
+    }
+
+    /// Parses the `stat` file of a process or of one of its threads.
+    fn read(pid: Pid, file: &Path) -> Option<Process> {
+        let stat = std::fs::read(file).ok()?;
         let stat = String::from_utf8_lossy(&stat);
         // PID (NAME) STATE PARENT GROUP ...: a name may have blanks and parentheses.
         let mut words = stat.rsplit_once(')')?.1.split_whitespace();
@@ -43,8 +50,9 @@ impl Process {
             state: words.next()?.chars().next()?,
             parent: words.next()?.parse().ok()?,
             group: words.next()?.parse().ok()?,
-            // The 22nd of all.
-            began: words.nth(16)?.parse().ok()?,
+            // The 9th and the 22nd of all.
+            flags: words.nth(3)?.parse().ok()?,
+            began: words.nth(12)?.parse().ok()?,
         })
     }
 
@@ -59,9 +67,23 @@ impl Process {
         self.pid == other.pid && self.began == other.began
     }
 
-    /// Stopped or ended, it starts no others.
+    /// Identifies the process even after its number is reused.
+    fn id(&self) -> (i32, u64) {
+        (self.pid.as_raw_pid(), self.began)
+    }
+
+    /// Whether no thread can fork any more, given that the process was sent `STOP`.
+    ///
+    /// A thread in uninterruptible sleep (`D`) counts: it stops before it runs its program again, and
+    /// it may never wake, like the parent of a `vfork` whose child is stopped.
     fn stands_still(&self) -> bool {
-        matches!(self.state, 'T' | 't' | 'Z' | 'X')
+        let threads = std::fs::read_dir(format!("/proc/{}/task", self.pid.as_raw_pid()));
+        let threads = threads.into_iter().flatten().flatten();
+        threads.filter_map(|thread| Process::read(self.pid, &thread.path().join("stat"))).all(
+            |thread| {
+                matches!(thread.state, 'T' | 't' | 'Z' | 'X' | 'D') || thread.flags & EXITING != 0
+            },
+        )
     }
 }
 
@@ -190,33 +212,46 @@ pub(crate) fn end_own(others: &[Process], any_group: bool) {
     end(|line| is_own(line, others, any_group));
 }
 
-/// Kills all that are meant. Before that all of them stand still: one that is started
-/// between a look and its parent's end could not be found any more.
+/// Kills all that are meant: stops them, scans again, and repeats until a scan finds nothing new.
+///
+/// A child that is born between a scan and its parent's death could not be found any more. So nothing
+/// is killed while anything can fork, however long that takes on a starved machine.
 fn end(by_line: impl Fn(&[&Process]) -> bool) {
-    let late = Instant::now() + STAND_WITHIN;
-    let (mut killed, mut stood): (Vec<Process>, Vec<Pid>) = (Vec::new(), Vec::new());
+    let mut seen: BTreeSet<(i32, u64)> = BTreeSet::new();
+    let mut killed: BTreeSet<(i32, u64)> = BTreeSet::new();
+    // Process groups whose leader was found.
+    let mut groups: BTreeSet<i32> = BTreeSet::new();
+    let mut stood_still = false;
     loop {
-        let mut found = meant(&by_line);
-        found.retain(|process| !killed.iter().any(|k| k.is(process)));
+        let mut found = meant(|line| {
+            // A process that was found stays a target, with its descendants, if its parent exits.
+            let is_orphan = |at: usize| seen.contains(&line[at].id()) && !by_line(&line[at..]);
+            by_line(line)
+                || line.iter().any(|p| groups.contains(&p.group))
+                || (0..line.len()).any(is_orphan)
+        });
+        found.retain(|process| !killed.contains(&process.id()));
+        // Waiting for a process that we may not signal would never end.
+        found.retain(|process| kill_process(process.pid, Signal::STOP) != Err(Errno::PERM));
         if found.is_empty() {
             return;
         }
-        let pids: Vec<Pid> = found.iter().map(|p| p.pid).collect();
-        let stand = found.iter().all(Process::stands_still);
-        // Only a look that began when all stood still has seen all that they started.
-        if (stand && pids == stood) || late <= Instant::now() {
+        let known = seen.len();
+        seen.extend(found.iter().map(Process::id));
+        groups.extend(found.iter().filter(|p| p.group == p.pid.as_raw_pid()).map(|p| p.group));
+        let stand_still = found.iter().all(Process::stands_still);
+        // Only a scan that began when all stood still has seen all that they started.
+        if stood_still && stand_still && seen.len() == known {
             // Children first: the system wakes a stopped group whose last parent ends.
-            for pid in pids.iter().rev() {
-                let _ = kill_process(*pid, Signal::KILL);
+            for process in found.iter().rev() {
+                let _ = kill_process(process.pid, Signal::KILL);
+                killed.insert(process.id());
             }
-            killed.extend(found);
-            continue;
+            stood_still = false;
+        } else {
+            stood_still = stand_still;
+            std::thread::sleep(LOOK_EVERY);
         }
-        for pid in &pids {
-            let _ = kill_process(*pid, Signal::STOP);
-        }
-        stood = if stand { pids } else { Vec::new() };
-        std::thread::sleep(LOOK_EVERY);
     }
 }
 
@@ -278,10 +313,15 @@ mod tests {
     use super::*;
     use std::io::Read;
     use std::process::Stdio;
+    use std::time::Instant;
 
     /// Runs a shell's script, ends it with all below when it has said a line, and returns
     /// how long its output was open after that: as long as one lives that has it.
     fn open_after_end(script: &str) -> Duration {
+        open_after(script, end_all)
+    }
+
+    fn open_after(script: &str, kill: impl Fn(Pid)) -> Duration {
         let mut shell = std::process::Command::new("sh");
         let shell = shell.args(["-c", script]).stdout(Stdio::piped()).spawn();
         let mut shell = shell.expect("it starts");
@@ -289,7 +329,7 @@ mod tests {
         out.read_exact(&mut [0; 2]).expect("a line");
         let pid = Pid::from_raw(shell.id() as i32).expect("a process");
         assert!(!below(pid).is_empty());
-        end_all(pid);
+        kill(pid);
         let begun = Instant::now();
         shell.wait().expect("its end");
         out.read_to_end(&mut Vec::new()).expect("the end");
@@ -312,5 +352,21 @@ mod tests {
             let open = open_after_end(&format!("setsid sh -c '{restless}' & echo 1; wait"));
             assert!(open < Duration::from_secs(30), "{open:?}");
         }
+    }
+
+    #[test]
+    fn a_starved_killer_misses_no_process() {
+        // The command goes on forking between each scan and the signals that follow it.
+        let starved = |shell: Pid| {
+            end(|line| {
+                if line[0].pid == shell {
+                    std::thread::sleep(Duration::from_millis(150));
+                }
+                line.iter().any(|p| p.pid == shell)
+            });
+        };
+        let restless = "for i in $(seq 500); do setsid sleep 60 & sleep 0.02; done; wait";
+        let open = open_after(&format!("setsid sh -c '{restless}' & echo 1; wait"), starved);
+        assert!(open < Duration::from_secs(30), "{open:?}");
     }
 }
