@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 use synod_client::since_boot_ms;
-use synod_keeper::{NOT_RUNNABLE, NOT_THERE, Program, Reach, exit_code_of};
+use synod_keeper::{GroupGuard, NOT_RUNNABLE, NOT_THERE, Program, Reach, exit_code_of};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::process::{ChildStderr, ChildStdout};
@@ -215,6 +215,8 @@ async fn run(start: &[String], order: &Order, agent: &mut Agent) -> io::Result<T
     command.env_clear().envs(&order.env).current_dir(&work);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut program = Program::start(&mut command, Reach::All)?;
+    // If the keeper is killed, the parent-death signal reaches only the task's first process.
+    let _guard = program.pid().map(GroupGuard::new).transpose()?;
     let (gap, gaps) = mpsc::channel(1);
     let stdout = program.stdout.take().map(ChildStdout::from_std).transpose()?;
     let stdout = copy(stdout, Writer::new(&order.folder, Stream::Stdout), gap.clone());

@@ -7,7 +7,9 @@
 //!
 //! **Must not know**: why a program may run, and until when.
 
+mod group_guard;
 pub mod processes;
 mod program;
 
+pub use group_guard::GroupGuard;
 pub use program::{END_WITHIN, NOT_RUNNABLE, NOT_THERE, Program, Reach, exit_code_of};

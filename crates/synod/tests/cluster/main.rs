@@ -46,6 +46,7 @@ mod snapshots;
 mod starts;
 mod suspicion;
 mod takeover;
+mod task_processes;
 mod through;
 mod upgrade;
 mod zookeeper;

@@ -1,0 +1,68 @@
+//! Has the kernel kill a process group when this process dies.
+//!
+//! The parent-death signal reaches one child only, and a helper process can be killed too. But when one
+//! end of a pipe closes, Linux signals the owner of the other end, and that owner can be a whole group.
+
+use rustix::process::Pid;
+use std::io::{self, PipeReader, PipeWriter};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+
+/// From `asm-generic/fcntl.h`; the `libc` crate does not have it for every target.
+const F_SETSIG: libc::c_int = 10;
+
+/// Kills a process group when it is dropped, or when this process dies, even by `SIGKILL`.
+///
+/// The kernel refers to the group itself, not to its number, so no later group is hit.
+#[must_use = "dropping the guard kills the group"]
+pub struct GroupGuard {
+    _pipe: (PipeReader, PipeWriter),
+}
+
+impl GroupGuard {
+    /// Guards the group that `leader` leads.
+    pub fn new(leader: Pid) -> io::Result<GroupGuard> {
+        let (reader, writer) = io::pipe()?;
+        // Either end may be the first to close.
+        arm(reader.as_fd(), leader)?;
+        arm(writer.as_fd(), leader)?;
+        Ok(GroupGuard { _pipe: (reader, writer) })
+    }
+}
+
+#[allow(unsafe_code)]
+fn arm(end: BorrowedFd<'_>, leader: Pid) -> io::Result<()> {
+    for (command, argument) in [
+        (libc::F_SETOWN, -leader.as_raw_pid()),
+        (F_SETSIG, libc::SIGKILL),
+        (libc::F_SETFL, libc::O_ASYNC),
+    ] {
+        // SAFETY: the descriptor is open, and these commands take an integer, not a pointer.
+        if unsafe { libc::fcntl(end.as_raw_fd(), command, argument) } == -1 {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Read;
+    use std::os::unix::process::{CommandExt, ExitStatusExt};
+    use std::process::{Command, Stdio};
+
+    #[test]
+    fn closing_the_pipe_kills_the_whole_group() {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", "(sleep 30; echo survived) & echo 1; wait"]);
+        let mut shell = shell.process_group(0).stdout(Stdio::piped()).spawn().expect("a shell");
+        let guard = GroupGuard::new(Pid::from_child(&shell)).expect("a guard");
+        let mut output = shell.stdout.take().expect("its output");
+        output.read_exact(&mut [0; 2]).expect("a line");
+        drop(guard);
+        assert_eq!(shell.wait().expect("its end").signal(), Some(libc::SIGKILL));
+        let mut rest = String::new();
+        output.read_to_string(&mut rest).expect("the end of the output");
+        assert_eq!(rest, "");
+    }
+}
