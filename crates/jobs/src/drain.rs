@@ -3,10 +3,11 @@
 
 use crate::decide::{Step, leaves};
 use crate::records::encode;
-use crate::{Jobs, Leave, Refused, View, keys, now_ms};
+use crate::view::Place;
+use crate::{Job, Jobs, Leave, Refused, View, keys, now_ms};
 use serde::{Deserialize, Serialize};
 use synod_client::Change;
-use synod_schedule::{Constraint, Test};
+use synod_schedule::{Constraint, Request, State, Test, Why, plan, why};
 
 /// Named instead of a job for which a task makes room. Older releases know no other reason.
 pub(crate) const DRAINED: &str = "~drain";
@@ -46,6 +47,53 @@ pub(crate) fn steps(view: &View) -> Vec<Step> {
 }
 
 impl View {
+    /// Whether this is an instance of a `once` service on a drained node. It has to stop before its
+    /// replacement starts, so it must not stop unless the replacement has room.
+    fn stops_to_move(&self, (node, job, _): &Place) -> bool {
+        let once = |job: &Job| job.stays && job.once;
+        self.drains.contains_key(node)
+            && self.jobs.get(job).is_some_and(|known| once(&known.record.job))
+    }
+
+    /// Whether such an instance is stopping. They move one at a time, or two could count on the same room.
+    pub(crate) fn is_moving_one(&self) -> bool {
+        let mut grants = self.grants.iter();
+        grants.any(|(place, grant)| grant.record.leave.is_some() && self.stops_to_move(place))
+    }
+
+    /// The scheduler's state once an instance has stopped, and the request for its replacement.
+    fn after_stop(&self, (_, job, task): &Place, now_ms: u64) -> Option<(State, Request)> {
+        let known = self.jobs.get(job)?;
+        let mut state = self.state(now_ms);
+        state.running.retain(|other| other.grant || other.job != *job || other.task != *task);
+        Some((state, self.request(&known.record.job, vec![*task], known.modified.unsigned_abs())))
+    }
+
+    /// Whether an instance would get another place if it stopped now, without taking the room of a task
+    /// that is about to start.
+    pub(crate) fn has_room_elsewhere(&self, place: &Place, now_ms: u64) -> bool {
+        let Some((mut state, request)) = self.after_stop(place, now_ms) else { return false };
+        let (own, others) = (state.waiting.len(), plan(&state, usize::MAX).places.len());
+        state.waiting.push(request);
+        let plan = plan(&state, usize::MAX);
+        let placed = plan.places.iter().any(|place| place.request == own);
+        let preempts = plan.preemptions.iter().any(|preemption| preemption.request == own);
+        (placed || preempts) && plan.places.len() >= others + usize::from(placed)
+    }
+
+    /// Why an instance of a `once` service keeps running on a drained node, if there is no room elsewhere.
+    pub fn why_not_moved(&self, job: &str, now_ms: u64) -> Option<Why> {
+        let (place, _) = self.grants.iter().find(|(place, grant)| {
+            place.1 == job
+                && grant.record.leave.is_none()
+                && self.stops_to_move(place)
+                && !self.has_room_elsewhere(place, now_ms)
+        })?;
+        let (mut state, request) = self.after_stop(place, now_ms)?;
+        state.waiting.push(request.clone());
+        why(&state, &request)
+    }
+
     /// What still runs on a node: tasks by job and number, and what programs have there without a job.
     pub fn left_on(&self, node: &str) -> Vec<String> {
         let tasks = self.grants.keys().filter(|(at, ..)| at == node);

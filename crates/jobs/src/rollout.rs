@@ -395,11 +395,12 @@ fn tasks(job: &JobRecord, instances: &[Instance<'_>]) -> u32 {
 /// What is to be written now, for each service.
 pub(crate) fn steps(view: &View, now_ms: u64) -> Vec<Step> {
     let all = view.instances();
+    let mut moving = view.is_moving_one();
     let of_job = |(name, known): (&String, &Known<JobRecord>)| {
         let instances = all.get(&**name).map_or(&[][..], |all| all);
         let steps = goes_on(view, known, instances, now_ms);
         if steps.is_empty() {
-            next(view, known, instances, now_ms).into_iter().collect()
+            next(view, known, instances, now_ms, &mut moving).into_iter().collect()
         } else {
             steps
         }
@@ -468,11 +469,13 @@ fn goes_on(
 }
 
 /// The next instance that makes room for one of the new version, if its time has come.
+/// `moving`: an instance of a `once` service is leaving a drained node.
 fn next(
     view: &View,
     known: &Known<JobRecord>,
     instances: &[Instance<'_>],
     now_ms: u64,
+    moving: &mut bool,
 ) -> Option<Step> {
     let record = &known.record;
     let doubted = view.compared(record).is_some_and(|compared| compared.is_in_doubt());
@@ -490,7 +493,11 @@ fn next(
         _ if record.job.once => {
             let waits = |i: &Instance<'_>| i.leaves() || stays(record, i) && !proven(i);
             let all_there = instances.len() == count as usize && !instances.iter().any(waits);
-            old().find(|i| i.well_ms().is_none()).or_else(|| old().next().filter(|_| all_there))
+            let mut due = old().filter(|i| i.well_ms().is_none()).chain(old().filter(|_| all_there));
+            let found =
+                due.find(|i| !i.drained || !*moving && view.has_room_elsewhere(i.place, now_ms));
+            *moving |= found.is_some_and(|i| i.drained);
+            found
         }
         true => old().find(|i| i.well_ms().is_none()).or_else(|| old().next().filter(|_| enough)),
         // The one beside the others shows how a version is: an earlier one is in the way of this one. And

@@ -397,3 +397,56 @@ fn a_node_is_empty_and_nobody_missed_it() {
         assert!(!world.keys.view().left_on(&node).is_empty());
     }
 }
+
+#[test]
+fn a_drain_does_not_stop_a_once_service_that_has_nowhere_to_go() {
+    let mut world = World::new();
+    let label = |world: &mut World, node: &str| {
+        let Known { mut record, session, .. } = world.keys.view().offers[node].clone();
+        record.attributes.insert("disk".into(), "ssd".into());
+        world.keys.put(keys::offer(node), encode(&record), session);
+    };
+    label(&mut world, "n0");
+    let ssd = crate::Like { attribute: "disk".into(), is: true, value: "ssd".into() };
+    world.deploy(&Job { once: true, constraints: vec![ssd], ..job("v1", 1) }, false);
+    world.settle();
+
+    world.keys.put(keys::drain("n0"), encode(&Drain::default()), 0);
+    for _ in 0..100 {
+        assert_eq!(world.step(), 1, "it keeps serving");
+    }
+    assert_eq!(world.keys.view().left_on("n0"), ["web/0"]);
+    assert!(world.keys.view().why_not_moved("web", world.now).is_some());
+
+    label(&mut world, "n1");
+    assert!(world.keys.view().why_not_moved("web", world.now).is_none());
+    for _ in 0..100 {
+        world.step();
+    }
+    assert_eq!(world.keys.view().left_on("n1"), ["web/0"]);
+}
+
+#[test]
+fn two_once_services_do_not_stop_for_the_same_room() {
+    let mut world = World::new();
+    // Only n0 exists at first, and both services fill it.
+    let spare = world.keys.view().offers["n1"].clone();
+    (2..=i64::from(NODES)).for_each(|session| world.keys.end(session));
+    for name in ["db", "web"] {
+        let job = Job { name: name.into(), once: true, cores_milli: 2_000, ..job("v1", 1) };
+        world.keys.put(keys::job(name), encode(&JobRecord::begins(&job, None, world.now)), 0);
+    }
+    for _ in 0..100 {
+        world.step();
+    }
+    assert_eq!(world.keys.view().left_on("n0").len(), 2);
+
+    let small = Offer { cores_milli: 2_000, ..spare.record };
+    world.keys.put(keys::offer("n1"), encode(&small), spare.session);
+    world.keys.put(keys::drain("n0"), encode(&Drain::default()), 0);
+    for _ in 0..100 {
+        world.step();
+    }
+    let view = world.keys.view();
+    assert_eq!((view.left_on("n0").len(), view.left_on("n1").len()), (1, 1));
+}

@@ -369,7 +369,7 @@ impl Progress {
             return;
         }
         let mut words = Vec::new();
-        if let Some(why) = view.why(known) {
+        if let Some(why) = view.why(known).or_else(|| view.why_not_moved(name, now_ms())) {
             words.push(format!("{name} waits\n{}", show::indented(&why.to_string(), "  ")));
         }
         for number in 0..=record.job.count {

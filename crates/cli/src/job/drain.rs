@@ -9,7 +9,7 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use synod_agent::note;
-use synod_jobs::{Drain, Jobs, View};
+use synod_jobs::{Drain, Jobs, View, now_ms};
 
 /// Between two looks at what is due by the clock.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -100,7 +100,7 @@ fn without_place(view: &View, node: &str) -> Vec<String> {
     let services = here.into_iter().filter_map(|job| view.jobs.get(job));
     let waiting = services.filter(|known| known.record.job.stays).filter_map(|known| {
         let name = &known.record.job.name;
-        if let Some(why) = view.why(known) {
+        if let Some(why) = view.why(known).or_else(|| view.why_not_moved(name, now_ms())) {
             let why = show::indented(&why.to_string(), "  ");
             return Some(format!("{name} has no place elsewhere yet\n{why}"));
         }

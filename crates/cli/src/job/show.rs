@@ -230,6 +230,10 @@ pub(super) fn job(connect: &Connect, view: &View, name: &str) -> Outcome {
     if let Some(why) = view.why(known) {
         println!("  it waits:\n{}", indented(&why.to_string(), "    "));
     }
+    if let Some(why) = view.why_not_moved(name, now_ms()) {
+        let why = indented(&why.to_string(), "    ");
+        println!("  it stays on a drained node until there is room elsewhere:\n{why}");
+    }
     Ok(())
 }
 
