@@ -23,6 +23,7 @@ const WITHIN: Duration = Duration::from_secs(30);
 /// The files of the machine by which programs find others.
 const SHOWN: [&str; 2] = ["/etc/resolv.conf", "/etc/hosts"];
 const LOG: &str = "log";
+const PID_FILE: &str = "pid";
 const PROBE: &str = "probe";
 
 /// See the file's header.
@@ -147,13 +148,19 @@ impl Runtime {
         }
     }
 
+    /// The file to which the runtime writes the process ID of a task's main process.
+    pub fn pid_file(folder: &Path) -> PathBuf {
+        folder.join(PID_FILE)
+    }
+
     fn args(&self, name: &str, bundle: &Path) -> Vec<String> {
         let show = |path: PathBuf| path.display().to_string();
         let (state, log) = (show(self.state.clone()), show(bundle.join(LOG)));
+        let pid_file = show(Runtime::pid_file(bundle));
         let bundle = show(bundle.to_owned());
         // What it was is still to be seen when it has ended.
         let words = [self.program, "--root", &state, "--log", &log, "--log-format", "json"];
-        let run = ["run", "--keep", "--bundle", &bundle, name];
+        let run = ["run", "--keep", "--pid-file", &pid_file, "--bundle", &bundle, name];
         words.iter().chain(&run).map(|word| (*word).to_owned()).collect()
     }
 

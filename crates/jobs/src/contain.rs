@@ -149,6 +149,7 @@ impl Container {
         // The runtime enters the groups with the program alone.
         order.entrances = Vec::new();
         order.stop_signal = files.config.stop_signal();
+        order.pid_file = Some(Runtime::pid_file(&folder));
         let (runtime, image) = (containers.runtime.clone(), image.name.clone());
         Ok(Some(Container { runtime, name, image, folder, _files: Some(files) }))
     }

@@ -5,6 +5,7 @@
 //! Both send lines, each a JSON value. The next agent may be of a later release: words are only added.
 
 use crate::End;
+use crate::main_process;
 use crate::output::{Stream, Writer};
 use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
@@ -16,7 +17,7 @@ use std::path::PathBuf;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 use synod_client::since_boot_ms;
-use synod_keeper::{GroupGuard, NOT_RUNNABLE, NOT_THERE, Program, Reach, exit_code_of};
+use synod_keeper::{GroupGuard, NOT_RUNNABLE, NOT_THERE, Program, Reach, exit_code_of, processes};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::process::{ChildStderr, ChildStdout};
@@ -70,6 +71,9 @@ pub struct Order {
     /// The signal that asks it to end, if that is not TERM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_signal: Option<i32>,
+    /// If the command is a container runtime: the file to which it writes the ID of the main process.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pid_file: Option<PathBuf>,
 }
 
 /// What a keeper tells.
@@ -224,7 +228,11 @@ async fn run(start: &[String], order: &Order, agent: &mut Agent) -> io::Result<T
     let stderr = copy(stderr, Writer::new(&order.folder, Stream::Stderr), gap);
     let copied = tokio::spawn(async { tokio::join!(stdout, stderr).1 });
     agent.tell(&Told::Began).await;
-    let end = wait(&program, order, agent, gaps).await;
+    tokio::spawn(processes::reap_orphans());
+    let end = tokio::select! {
+        end = wait(&program, order, agent, gaps) => end,
+        never = main_process::watch(&program, order.pid_file.as_deref()) => match never {},
+    };
     program.kill();
     let _ = program.ended().await;
     let Some(end) = end? else { return Ok(Told::Alone) };

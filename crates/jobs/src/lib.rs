@@ -39,6 +39,7 @@ mod latency;
 mod left;
 mod machine;
 mod machine_settings;
+mod main_process;
 mod measure;
 mod near;
 mod node;

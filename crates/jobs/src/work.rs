@@ -336,6 +336,7 @@ impl Work {
             until: self.may_run_until_ms(job),
             alone_ms: self.shared.settings.alone.as_millis() as u64,
             stop_signal: None,
+            pid_file: None,
         }
     }
 

@@ -212,6 +212,12 @@ pub(crate) fn end_own(others: &[Process], any_group: bool) {
     end(|line| is_own(line, others, any_group));
 }
 
+/// Kills the descendants of `spared`, and with `adopted` those of this process too, but not `spared`.
+pub(crate) fn end_descendants(spared: Pid, adopted: bool) {
+    let is_root = |p: &Process| p.pid == spared || adopted && p.pid == getpid();
+    end(|line| line[0].pid != spared && line[1..].iter().copied().any(is_root));
+}
+
 /// Kills all that are meant: stops them, scans again, and repeats until a scan finds nothing new.
 ///
 /// A child that is born between a scan and its parent's death could not be found any more. So nothing
@@ -298,13 +304,20 @@ pub fn let_orphans_go() {
 /// The first process of a container gets all its orphans, and there is nobody else to let
 /// them go. Returns at once if this is another.
 pub async fn look_after_orphans() {
-    if getpid().as_raw_pid() != 1 {
-        return;
+    if getpid().as_raw_pid() == 1 {
+        reap_orphans().await;
     }
+}
+
+/// Reaps the orphans that this process adopts, for as long as it is polled.
+pub async fn reap_orphans() {
     let Ok(mut ended) = signal(SignalKind::child()) else { return };
-    while ended.recv().await.is_some() {
+    loop {
         tokio::time::sleep(TOGETHER).await;
         let_orphans_go();
+        if ended.recv().await.is_none() {
+            return;
+        }
     }
 }
 

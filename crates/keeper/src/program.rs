@@ -138,6 +138,13 @@ impl Program {
         self.end_rest();
     }
 
+    /// Kills all that it started, and lets its first process run on.
+    pub fn kill_descendants(&self) {
+        if let Some(_unreaped) = self.unreaped() {
+            processes::end_descendants(self.pid, self.reach == Reach::All);
+        }
+    }
+
     /// Kills what it has left behind.
     pub fn end_rest(&self) {
         let state = self.state();

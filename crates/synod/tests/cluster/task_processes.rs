@@ -44,3 +44,14 @@ fn a_child_dies_when_its_node_and_keeper_are_killed() {
     cluster.kill(0);
     wait_until("the shell's child to die", || !is_running(child));
 }
+
+#[test]
+fn the_keeper_reaps_orphans() {
+    let script = "all=$(for i in $(seq 20); do (sleep 0.1 & echo $!); done); \
+                  echo $$ $all > $0; exec sleep 300";
+    let (_cluster, pids) = start(&["job", "run"], script);
+    assert_eq!(pids.len(), 21);
+    let exists = |pid: &u32| std::fs::exists(format!("/proc/{pid}")).expect("a readable /proc");
+    wait_until("the orphans to be reaped", || !pids[1..].iter().any(exists));
+    assert!(is_running(pids[0]), "the task runs on");
+}
