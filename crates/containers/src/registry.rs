@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind, Read};
 use std::time::Duration;
 use synod_client::Client;
-use synod_oci::{Descriptor, Digest, KINDS, MANIFEST_MAX, Manifest, Named};
+use synod_oci::{Config, Descriptor, Digest, KINDS, MANIFEST_MAX, Manifest, Named};
 use synod_s3::client::{Account, Buckets, Place};
 use synod_s3::{ACCESS, Access, IMAGES, NODES, Node};
 use tokio::net::TcpStream;
@@ -133,6 +133,13 @@ impl Registry {
         let tag = Registry::place(format!("tags/{}/{}", named.name, named.tag));
         let digest = self.buckets.get(&tag).map_err(missing)?;
         String::from_utf8_lossy(&digest).trim().parse()
+    }
+
+    /// The paths that an image declares with `VOLUME`. It may wait for answers.
+    pub fn volumes(&self, image: &Resolved) -> Result<Vec<String>, String> {
+        let digest = image.digest.clone().map_or_else(|| self.resolve(&image.name), Ok)?;
+        let (config, _) = self.manifest(&digest).map_err(|e| e.to_string())?;
+        Ok(Config::read(&config)?.volumes())
     }
 
     /// A layer, from its first byte on.

@@ -23,6 +23,8 @@ struct Start {
     cmd: Option<Vec<String>>,
     working_dir: String,
     stop_signal: Option<String>,
+    /// An object with the paths as its keys. It only causes a warning, so no other shape is refused.
+    volumes: serde_json::Value,
 }
 
 /// The signals that an image may want to be asked to end with, and their numbers.
@@ -85,6 +87,12 @@ impl Config {
         self.start().user
     }
 
+    /// The paths that it declares with `VOLUME`.
+    pub fn volumes(&self) -> Vec<String> {
+        let volumes = self.start().volumes;
+        volumes.as_object().map(|paths| paths.keys().cloned().collect()).unwrap_or_default()
+    }
+
     /// The number of the signal that asks it to end, if that is not TERM.
     pub fn stop_signal(&self) -> Option<i32> {
         let text = self.start().stop_signal?;
@@ -132,5 +140,14 @@ mod tests {
             assert_eq!(config(&format!("{{\"StopSignal\":{text:?}}}")).stop_signal(), signal);
         }
         assert_eq!(config("{}").folder(), "/");
+    }
+
+    #[test]
+    fn declared_volumes_are_listed() {
+        let image = config(r#"{"Volumes":{"/data":{},"/logs":null}}"#);
+        assert_eq!(image.volumes(), ["/data", "/logs"]);
+        for none in ["{}", r#"{"Volumes":null}"#, r#"{"Volumes":7}"#] {
+            assert!(config(none).volumes().is_empty(), "{none}");
+        }
     }
 }

@@ -4,7 +4,7 @@ use super::follow::views;
 use super::reach::measure;
 use super::size::{self, By, Count, sized};
 use super::what::{Resources, variable};
-use super::{file, show, within};
+use super::{file, show, volumes, within};
 use crate::Outcome;
 use crate::client::{Connect, routes};
 use clap::Args;
@@ -117,14 +117,15 @@ impl DeployArgs {
         let client = synod_agent::access::connect(&self.connect.endpoints).await?;
         let jobs = Jobs::new(client.clone());
         let change = |was: Option<&Job>| self.job(file.as_ref(), was);
-        if !self.anyway {
-            let view = within(&self.connect, jobs.view()).await?;
-            let was = view.jobs.get(&self.name).map(|known| &known.record.job);
-            let job = change(was.filter(|job| job.stays))?;
-            if let Some(why) = view.why_not(&job).filter(|why| !why.ever) {
-                return Err(show::too_large(&job, &why));
-            }
+        let view = within(&self.connect, jobs.view()).await?;
+        let was = view.jobs.get(&self.name).map(|known| &known.record.job);
+        let job = change(was.filter(|job| job.stays))?;
+        if !self.anyway
+            && let Some(why) = view.why_not(&job).filter(|why| !why.ever)
+        {
+            return Err(show::too_large(&job, &why));
         }
+        volumes::warn(&self.connect, &jobs, &job).await;
         for word in self.swallowed() {
             note(&format!(
                 "{word} belongs to the program, as all that follows --command: if it is meant for the service, \

@@ -11,6 +11,7 @@ mod reach;
 mod show;
 mod size;
 mod trial;
+mod volumes;
 mod what;
 
 use crate::Outcome;
@@ -198,6 +199,7 @@ impl JobArgs {
                 if !anyway && let Some(why) = view.why_not(&job).filter(|why| !why.ever) {
                     return Err(show::too_large(&job, &why));
                 }
+                volumes::warn(&connect, &jobs, &job).await;
                 within(&connect, jobs.submit(&job)).await?;
                 if detach {
                     show::submitted(&connect, &job.name);
