@@ -56,6 +56,8 @@ pub struct CellLimits {
     pub snapshot_window: usize,
     /// A peer's silence after which a snapshot's stream is given up.
     pub snapshot_idle_ms: u64,
+    /// The lease clock stands still until [`Cell::resume_leases`]: clients cannot reach this node yet.
+    pub leases_paused: bool,
 }
 
 impl Default for CellLimits {
@@ -74,6 +76,7 @@ impl Default for CellLimits {
             snapshot_piece_bytes: 256 << 10,
             snapshot_window: 8,
             snapshot_idle_ms: 10_000,
+            leases_paused: false,
         }
     }
 }

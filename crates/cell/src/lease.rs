@@ -7,7 +7,7 @@
 //! so a new leader goes on where the old one was: leases keep their remaining
 //! time over a change of leader. What passes between stamp and application is
 //! given to the leases, never taken from them. So is the time in which nobody could renew one: while
-//! there was no leader, or its process did not run.
+//! there was no leader, its process did not run, or it had not opened its client ports yet.
 
 use crate::cell::{Cell, CellOutput};
 use crate::event::CellEvent;
@@ -69,12 +69,12 @@ impl LeaseDuties {
         self.clock + now.since(self.at)
     }
 
-    /// Time has passed since this was last called, with a leader or without. Of one row no more than
-    /// `most` ms count: who leads and does not run serves nobody.
-    pub fn pass(&mut self, now: Tick, led: bool, most: u64) {
+    /// Time has passed since this was last called, in which leases were `renewable` or not. Of one
+    /// stretch no more than `most` ms count: who leads and does not run serves nobody.
+    pub fn pass(&mut self, now: Tick, renewable: bool, most: u64) {
         let gap = now.since(self.seen);
         self.seen = now;
-        let lost = if led { gap.saturating_sub(most) } else { gap };
+        let lost = if renewable { gap.saturating_sub(most) } else { gap };
         self.at = self.at.plus(lost).min(now);
     }
 
@@ -104,8 +104,8 @@ impl LeaseDuties {
 impl<S: Store> Cell<S> {
     pub(crate) fn lead_duties(&mut self, out: &mut Vec<CellOutput>) {
         self.expire_reads(out);
-        let led = self.status.leader.is_some();
-        self.duties.pass(self.now, led, self.limits.consensus.election_ms);
+        let renewable = self.status.leader.is_some() && !self.limits.leases_paused;
+        self.duties.pass(self.now, renewable, self.limits.consensus.election_ms);
         if !self.leads_caught_up() {
             self.duties.quota_seen = None;
             return;
@@ -117,6 +117,16 @@ impl<S: Store> Cell<S> {
         self.keep_clock();
         self.watch_quota(out);
         self.promote_joiners(out);
+    }
+
+    /// Whether lease time stands still because clients cannot reach this node yet.
+    pub fn leases_paused(&self) -> bool {
+        self.limits.leases_paused
+    }
+
+    /// Lets lease time run. A pause only makes leases longer, so clients still give up first.
+    pub fn resume_leases(&mut self) {
+        self.limits.leases_paused = false;
     }
 
     fn end_leases(&mut self, out: &mut Vec<CellOutput>) {
@@ -236,6 +246,9 @@ impl<S: Store> Cell<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cell::{CellInput, CellLimits};
+    use crate::snapshot::tests::Member;
+    use synod_consensus::Membership;
 
     /// A follower's clock jumps. Then a leader whose own reckoning is behind stamps:
     /// the state's clock stays, and the follower must drop its error all the same.
@@ -265,5 +278,22 @@ mod tests {
         assert_eq!(duties.clock(Tick(9_000)), 1_000, "there was no leader");
         duties.pass(Tick(20_000), true, 150);
         assert_eq!(duties.clock(Tick(20_000)), 1_150, "its process stood still");
+    }
+
+    #[test]
+    fn lease_time_waits_for_the_client_ports() {
+        let limits = CellLimits { leases_paused: true, ..CellLimits::default() };
+        let mut member = Member::with(NodeId(1), Membership::of_voters([NodeId(1)]), limits);
+        let run_ten_seconds = |member: &mut Member| {
+            for _ in 0..1_000 {
+                member.now += 10;
+                member.step(CellInput::Tick);
+            }
+            member.cell.lease_clock(Tick(member.now))
+        };
+        assert_eq!(run_ten_seconds(&mut member), 0);
+        assert!(member.cell.leads());
+        member.cell.resume_leases();
+        assert_eq!(run_ten_seconds(&mut member), 10_000);
     }
 }

@@ -1,5 +1,6 @@
 //! Candidates of elections, leaders, and those who watch them.
 
+use crate::backoff::jittered;
 use crate::lock::Acquisitions;
 use crate::{Client, Error, Sequencer, Session};
 use bytes::Bytes;
@@ -164,7 +165,7 @@ async fn ask(
         let mut elections = ElectionClient::new(channel);
         match client.waited(number, elections.campaign(request.clone())).await {
             Ok(answer) => return Ok(answer.into_inner().sequencer),
-            Err(Error::Unavailable(_)) => tokio::time::sleep(AFTER_FAILURE).await,
+            Err(Error::Unavailable(_)) => tokio::time::sleep(jittered(AFTER_FAILURE)).await,
             // It may be the place of a call that was given up a moment ago.
             Err(Error::Refused(s)) if s.code() == Code::AlreadyExists => {
                 if !acquisitions.left(cleaned).await {
@@ -237,7 +238,7 @@ impl Leadership<'_> {
                     return better.record.owner.clone();
                 }
             }
-            tokio::time::sleep(AFTER_FAILURE).await;
+            tokio::time::sleep(jittered(AFTER_FAILURE)).await;
         }
     }
 
@@ -288,7 +289,7 @@ async fn resign(client: &Client, sequencer: &Sequencer) -> Result<(), Error> {
             Err(Error::Unavailable(e)) if tries > 2 * client.endpoints.count() => {
                 return Err(Error::Unavailable(e));
             }
-            Err(Error::Unavailable(_)) => tokio::time::sleep(AFTER_FAILURE).await,
+            Err(Error::Unavailable(_)) => tokio::time::sleep(jittered(AFTER_FAILURE)).await,
             Err(e) => return Err(e),
         }
     }

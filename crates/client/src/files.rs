@@ -1,5 +1,6 @@
 //! Small files, and the cache of them.
 
+use crate::backoff::jittered;
 use crate::session::Shared as Life;
 use crate::{Client, Error, Sequencer};
 use bytes::Bytes;
@@ -106,7 +107,7 @@ impl Shared {
             let (number, channel) = self.client.endpoints.current();
             match self.hear(number, channel).await {
                 Err(Error::SessionOver) => return self.cache().flush(),
-                _ => tokio::time::sleep(AFTER_FAILURE).await,
+                _ => tokio::time::sleep(jittered(AFTER_FAILURE)).await,
             }
         }
     }
@@ -352,7 +353,7 @@ impl Events {
                 Ok(None) | Err(Error::Unavailable(_)) => {
                     self.stream = None;
                     failures += 1;
-                    tokio::time::sleep(AFTER_FAILURE).await;
+                    tokio::time::sleep(jittered(AFTER_FAILURE)).await;
                 }
                 Err(e) => return Err(e),
             }

@@ -1,5 +1,6 @@
 //! Whether what a sequencer stands for is still held: by following its key.
 
+use crate::backoff::jittered;
 use crate::{Client, Error, Sequencer};
 use bytes::Bytes;
 use std::time::Duration;
@@ -23,7 +24,7 @@ impl Client {
         let key = key_of(&sequencer.name, sequencer.session);
         let place = (sequencer.token, sequencer.session);
         while !matches!(self.gone(&key, place).await, Ok(true)) {
-            tokio::time::sleep(AFTER_FAILURE).await;
+            tokio::time::sleep(jittered(AFTER_FAILURE)).await;
         }
     }
 

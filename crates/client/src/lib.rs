@@ -29,6 +29,7 @@
 //! **Must not know**: how the cluster agrees.
 
 mod access;
+mod backoff;
 mod client;
 mod election;
 mod endpoints;

@@ -1,5 +1,6 @@
 //! Locks that are held.
 
+use crate::backoff::jittered;
 use crate::client::elsewhere;
 use crate::files::moved;
 use crate::{Client, Error, Mode, Sequencer};
@@ -210,7 +211,7 @@ impl Acquisitions {
                     if over && rounds >= client.endpoints.count() {
                         return Err(Error::Unavailable(e));
                     }
-                    tokio::time::sleep(AFTER_FAILURE).await;
+                    tokio::time::sleep(jittered(AFTER_FAILURE)).await;
                 }
                 // It may be the place of a call that was given up a moment ago.
                 Err(Error::Refused(s)) if s.code() == Code::AlreadyExists => {
@@ -331,7 +332,7 @@ async fn release(client: &Client, sequencer: &Sequencer) -> Result<(), Error> {
             Err(Error::Unavailable(e)) if tries > 2 * client.endpoints.count() => {
                 return Err(Error::Unavailable(e));
             }
-            Err(Error::Unavailable(_)) => tokio::time::sleep(AFTER_FAILURE).await,
+            Err(Error::Unavailable(_)) => tokio::time::sleep(jittered(AFTER_FAILURE)).await,
             Err(e) => return Err(e),
         }
     }

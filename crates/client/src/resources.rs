@@ -1,5 +1,6 @@
 //! Resources of the cluster's machines, for programs that are no jobs.
 
+use crate::backoff::jittered;
 use crate::{Client, Error, GpuShare, ResourceGrant, ResourceNeeds, Session};
 use bytes::Bytes;
 use std::time::Duration;
@@ -122,7 +123,7 @@ impl Session {
                     if over && rounds >= client.endpoints.count() {
                         return Err(Error::Unavailable(e));
                     }
-                    tokio::time::sleep(AFTER_FAILURE).await;
+                    tokio::time::sleep(jittered(AFTER_FAILURE)).await;
                 }
                 Err(e) => {
                     // A server has decided: there is nothing to release.
@@ -148,7 +149,7 @@ impl Grant {
     pub async fn lost(&self) {
         let key = Bytes::copy_from_slice(self.key.as_bytes());
         while !matches!(self.asked.client.gone(&key, (self.token, 0)).await, Ok(true)) {
-            tokio::time::sleep(AFTER_FAILURE).await;
+            tokio::time::sleep(jittered(AFTER_FAILURE)).await;
         }
     }
 

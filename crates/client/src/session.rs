@@ -1,5 +1,6 @@
 //! Sessions that are kept alive.
 
+use crate::backoff::{jittered, mean_pause};
 use crate::election::{Candidacy, Candidate};
 use crate::files::Files;
 use crate::lock::{Acquisitions, Lock, LockOptions};
@@ -18,7 +19,7 @@ use tonic::{Status, Streaming};
 const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// A sleep does not see that the machine was suspended: none is longer.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Pause after a renewal that failed.
+/// Pause between two checks for a renewal that changed no state.
 const AFTER_FAILURE: Duration = Duration::from_millis(100);
 const NO_ANSWER: &str = "the stream ended without an answer";
 
@@ -426,7 +427,7 @@ impl Renewals {
 /// Renews the session, and tells what becomes of it, until it is over. One stream
 /// carries all renewals until it breaks.
 async fn keep_alive(client: Client, session: i64, shared: Arc<Shared>) {
-    let mut stream = None;
+    let (mut stream, mut failures) = (None, 0_u32);
     loop {
         let (renew_at, ends) = {
             let clock = shared.clock();
@@ -440,16 +441,26 @@ async fn keep_alive(client: Client, session: i64, shared: Arc<Shared>) {
         };
         tokio::select! {
             answer = renewal => match answer {
-                Ok(()) => {}
+                Ok(()) => failures = 0,
                 Err(_) => {
                     tick(&shared);
-                    tokio::time::sleep(AFTER_FAILURE).await;
+                    failures = failures.saturating_add(1);
+                    back_off(&client, &shared, failures, ends).await;
                 }
             },
             () = shared.until(ends) => {}
         }
         tick(&shared);
     }
+}
+
+/// Pauses after a failed renewal, but not past `ends`, when the session's state changes.
+async fn back_off(client: &Client, shared: &Shared, failures: u32, ends: u64) {
+    // While the session is safe, each attempt may save its locks, so the pauses stay short. Afterwards
+    // all endpoints are still tried well within the time that a returning cluster gives the session.
+    let round_ms = if shared.is_safe() { 0 } else { shared.clock().attempt_ms() };
+    let mean = mean_pause(failures, client.endpoints.count(), Duration::from_millis(round_ms));
+    let _ = tokio::time::timeout(jittered(mean), shared.until(ends)).await;
 }
 
 fn tick(shared: &Shared) {

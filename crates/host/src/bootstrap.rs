@@ -505,6 +505,7 @@ fn assemble(
         leads: AtomicBool::new(false),
         learner: AtomicBool::new(identity.voters.is_empty()),
         reads_alone: AtomicBool::new(false),
+        ports_open: AtomicBool::new(false),
         status: Mutex::new(Arc::new(cell.status())),
         lease_clock: Mutex::new((cell.lease_clock(Tick(0)), Instant::now())),
         events: Mutex::new(VecDeque::new()),

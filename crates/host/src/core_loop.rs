@@ -300,6 +300,10 @@ impl CoreLoop {
             self.handle.0.metrics.tick_late_us.add(late.min(PAUSED).as_micros() as u64);
         }
         self.ticks += 1;
+        let is_open = |first: Handle| first.0.ports_open.load(Ordering::Acquire);
+        if self.cell.leases_paused() && self.handle.of_cell(FIRST_CELL).is_some_and(is_open) {
+            self.cell.resume_leases();
+        }
         self.cell.step(now, CellInput::Tick, out);
         self.stop_if_removed();
         self.stop_if_it_forgot();

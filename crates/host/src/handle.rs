@@ -69,6 +69,8 @@ pub(crate) struct Shared {
     pub learner: AtomicBool,
     /// A linearizable read needs nobody else (see [`synod_consensus::Status`]).
     pub reads_alone: AtomicBool,
+    /// The node has opened its client ports. Only the first cell's is set.
+    pub ports_open: AtomicBool,
     pub status: Mutex<Arc<CellStatus>>,
     /// Lease clock, and when it stood there.
     pub lease_clock: Mutex<(u64, Instant)>,
@@ -197,6 +199,12 @@ impl Handle {
     pub fn lease_clock(&self) -> u64 {
         let (clock, at) = *self.0.lease_clock.lock().unwrap_or_else(|e| e.into_inner());
         clock + at.elapsed().as_millis() as u64
+    }
+
+    /// Tells all cells of this node that clients can renew leases now
+    /// (see [`synod_cell::CellLimits::leases_paused`]). Call it on the first cell's handle.
+    pub fn client_ports_opened(&self) {
+        self.0.ports_open.store(true, Ordering::Release);
     }
 
     /// Recent revisions, for watches.

@@ -126,7 +126,8 @@ pub fn run_node(settings: &Settings) -> Outcome {
 async fn serve(settings: &Settings) -> Outcome {
     secure::prepare(settings)?;
     let listening = settings.listen()?;
-    let config = settings.host()?;
+    let mut config = settings.host()?;
+    config.cell.leases_paused = true;
     let mut terminate = signal(SignalKind::terminate()).map_err(|e| e.to_string())?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
     let mut hangup = signal(SignalKind::hangup()).map_err(|e| e.to_string())?;
@@ -303,6 +304,7 @@ async fn open(
     let own = (handle.clone(), door.clone(), listening.to_vec());
     tokio::spawn(cells::listen(own.0, own.1, own.2, of_pages, limits));
     let serving = listen(front, settings, listening, limits).await?;
+    handle.client_ports_opened();
     actions.open(serving.inside());
     addresses::tell(settings, &everywhere, handle.published().users().enabled);
     Ok((serving, recording, door))
