@@ -13,6 +13,8 @@ use tokio::net::TcpStream;
 const CONNECT_WITHIN: Duration = Duration::from_secs(1);
 /// The longest configuration of an image, bytes.
 const CONFIG_MAX: u64 = 8 << 20;
+/// The most layers of an image. Docker builds no more than about 125.
+const LAYERS_MAX: usize = 500;
 const REGION: &str = "us-east-1";
 
 /// An image as somebody has named it, and which one that was then.
@@ -35,6 +37,13 @@ pub struct Registry {
 
 fn host_of(url: &str) -> &str {
     url.split_once("://").map_or(url, |(_, host)| host).trim_end_matches('/')
+}
+
+fn check_layer_count(count: usize) -> io::Result<()> {
+    if count > LAYERS_MAX {
+        return Err(io::Error::other(format!("it has {count} layers; the limit is {LAYERS_MAX}")));
+    }
+    Ok(())
 }
 
 /// A node that answers, best this one.
@@ -183,9 +192,22 @@ impl Registry {
         };
         match manifest {
             Manifest::Image { config, layers } => {
+                check_layer_count(layers.len())?;
                 Ok((self.small(&config.digest, CONFIG_MAX)?, layers))
             }
             Manifest::List(_) => Err(io::Error::other("a list of lists is no image")),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn too_many_layers_are_refused() {
+        assert!(check_layer_count(LAYERS_MAX).is_ok());
+        let why = check_layer_count(2_000).expect_err("too many").to_string();
+        assert_eq!(why, "it has 2000 layers; the limit is 500");
     }
 }

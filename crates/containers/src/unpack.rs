@@ -8,6 +8,7 @@
 use ring::digest::{Context, SHA256};
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Uid};
 use rustix::io::Errno;
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -21,6 +22,12 @@ use tar::{Archive, Entry, EntryType};
 /// Files of one layer, and bytes of a whole image when it is unpacked.
 const ENTRIES_MAX: usize = 1_000_000;
 pub const BYTES_MAX: u64 = 64 << 30;
+/// The longest file name or link target, in bytes: Linux's `PATH_MAX`.
+const PATH_MAX: usize = 4_096;
+/// The most bytes that describe one file: long names, extended attributes and the map of a sparse file.
+const HEADERS_MAX: u64 = 1 << 20;
+/// The most bytes in all paths of one layer, which are kept in memory while it is unpacked.
+const PATHS_MAX: usize = 256 << 20;
 /// Bytes that are read at once.
 const READ: usize = 256 << 10;
 /// What says that a file of a lower layer is gone begins so; this one says it of all that is in its folder.
@@ -53,6 +60,24 @@ impl<R: Read> Read for Summed<R> {
     }
 }
 
+/// Fails when its allowance is used up. The `tar` crate reads headers of any size into memory.
+struct Metered<'a, R> {
+    source: R,
+    allowance: &'a Cell<u64>,
+}
+
+impl<R: Read> Read for Metered<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.source.read(buffer)?;
+        let left = self.allowance.get().checked_sub(count as u64).ok_or_else(|| {
+            let most = HEADERS_MAX >> 20;
+            invalid(format!("the name and attributes of a file take more than {most} MiB"))
+        })?;
+        self.allowance.set(left);
+        Ok(count)
+    }
+}
+
 /// Refuses content that is not what a manifest names.
 pub fn check(digest: &Digest, content: &[u8]) -> io::Result<()> {
     let mut sum = Context::new(&SHA256);
@@ -76,7 +101,7 @@ fn invalid(why: impl Into<String>) -> io::Error {
 pub fn layer(root: &Path, from: &Descriptor, source: impl Read, left: &mut u64) -> io::Result<()> {
     let mut summed = Summed { source, sum: Context::new(&SHA256), size: 0 };
     let root = fs::open(root, OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
-    let mut layer = Layer { root, added: BTreeSet::new(), left };
+    let mut layer = Layer { root, added: BTreeSet::new(), added_bytes: 0, left };
     layer.unpack(&mut summed)?;
     // An archive ends before its file does.
     io::copy(&mut summed, &mut io::sink())?;
@@ -120,6 +145,8 @@ struct Layer<'a> {
     root: OwnedFd,
     /// What it has brought, with the folders around it.
     added: BTreeSet<PathBuf>,
+    /// The length of those paths together.
+    added_bytes: usize,
     left: &'a mut u64,
 }
 
@@ -169,14 +196,29 @@ fn plain(path: &Path) -> io::Result<PathBuf> {
 
 impl Layer<'_> {
     fn unpack(&mut self, source: &mut impl Read) -> io::Result<()> {
-        let mut archive = Archive::new(archive(source)?);
+        let allowance = Cell::new(HEADERS_MAX);
+        let mut archive = Archive::new(Metered { source: archive(source)?, allowance: &allowance });
         for (number, entry) in archive.entries()?.enumerate() {
             let mut entry = entry?;
+            let link_length = entry.link_name_bytes().map_or(0, |target| target.len());
+            if entry.path_bytes().len().max(link_length) > PATH_MAX {
+                return Err(invalid(format!("a file name has more than {PATH_MAX} bytes")));
+            }
             let path = plain(&entry.path()?)?;
-            if number >= ENTRIES_MAX {
+            if number >= ENTRIES_MAX || self.added.len() > ENTRIES_MAX {
                 return Err(invalid(format!("a layer has more than {ENTRIES_MAX} files")));
             }
+            if self.added_bytes > PATHS_MAX {
+                let most = PATHS_MAX >> 20;
+                return Err(invalid(format!("the file names of a layer take more than {most} MiB")));
+            }
+            let kind = entry.header().entry_type();
+            if matches!(kind, EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse) {
+                // Contents go to the disk, and count against the size of the image.
+                allowance.set(u64::MAX);
+            }
             let done = self.take(&path, &mut entry);
+            allowance.set(HEADERS_MAX);
             done.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))?;
         }
         Ok(())
@@ -228,6 +270,7 @@ impl Layer<'_> {
             if !self.added.insert(folder.to_owned()) {
                 break;
             }
+            self.added_bytes += folder.as_os_str().len();
         }
         if kind != EntryType::Directory || place.is_folder()? == Some(false) {
             place.remove()?;

@@ -139,3 +139,30 @@ fn what_is_not_as_it_was_named_is_refused() {
     let cut = &file[..600];
     assert!(unpack(root.path(), cut).is_err());
 }
+
+#[test]
+fn oversized_names_are_refused_with_a_short_error() {
+    for (kind, length, limit) in [
+        (EntryType::GNULongName, PATH_MAX + 1, "4096 bytes"),
+        (EntryType::GNULongLink, PATH_MAX + 1, "4096 bytes"),
+        (EntryType::GNULongName, 2 << 20, "1 MiB"),
+        (EntryType::XHeader, 2 << 20, "1 MiB"),
+    ] {
+        let root = tempfile::tempdir().expect("a folder");
+        let name = "x".repeat(length);
+        let file = archive_of(&[("././@LongLink", kind, name.as_str()), ("a", Symlink, "b")]);
+        let why = unpack(root.path(), &file).expect_err("too long").to_string();
+        assert!(why.contains(limit) && why.len() < 100, "{kind:?}: {why:.200}");
+    }
+}
+
+#[test]
+fn file_contents_do_not_count_as_headers() {
+    let root = tempfile::tempdir().expect("a folder");
+    let content = "x".repeat(2 << 20);
+    let file = archive_of(&[("a", Regular, content.as_str()), ("b", Regular, "b")]);
+    let done = layer(root.path(), &descriptor(&file), &*file, &mut (4 << 20));
+    // Only root can give the file to its owner, which happens after it is written.
+    assert_eq!(done.is_ok(), is_root(), "{done:?}");
+    assert_eq!(std::fs::metadata(root.path().join("a")).expect("a file").len(), 2 << 20);
+}

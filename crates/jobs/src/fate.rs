@@ -2,6 +2,21 @@
 
 use crate::{Again, Attempt, End, Leave, TaskRecord, TaskState};
 
+/// The most bytes of an error that are logged and recorded. Errors can quote an image or a command, and
+/// the cluster refuses a record that is too large.
+const ERROR_MAX: usize = 1_024;
+const ELLIPSIS: &str = " ... ";
+
+/// Cuts the middle out of a long error: its start names the subject, and its end the cause.
+fn shortened(error: String) -> String {
+    if error.len() <= ERROR_MAX {
+        return error;
+    }
+    let half = (ERROR_MAX - ELLIPSIS.len()) / 2;
+    let (head, tail) = (error.floor_char_boundary(half), error.ceil_char_boundary(error.len() - half));
+    format!("{}{ELLIPSIS}{}", &error[..head], &error[tail..])
+}
+
 /// How a run came out.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Run {
@@ -52,6 +67,12 @@ pub(crate) fn after(
     ran: Ran,
 ) -> (End, TaskRecord) {
     let Ran { node, address, token, since_ms, at_ms, version } = ran;
+    let run = match run {
+        Run::Ended { end: End::NotStarted { error }, stderr } => {
+            Run::Ended { end: End::NotStarted { error: shortened(error) }, stderr }
+        }
+        other => other,
+    };
     let again = |end: End, paused: bool| {
         let (node, address) = (node.clone(), address.clone());
         let attempt = Attempt { node, end: end.clone(), at_ms, paused, address, token, version };
@@ -155,5 +176,16 @@ mod tests {
         let by = Some(Leave::Preempted { by: "b".into() });
         let (_, record) = after(run, by, None, lost(10), ran());
         assert_eq!((record.state, record.before.len()), (TaskState::Waiting, 1));
+    }
+
+    #[test]
+    fn a_huge_error_is_shortened_before_it_is_recorded() {
+        let error = format!("image a: {}: name too long", "ä".repeat(1 << 20));
+        let run = Run::Ended { end: End::NotStarted { error }, stderr: String::new() };
+        let (end, record) = after(run, None, None, lost(0), ran());
+        let End::NotStarted { error } = end else { panic!("another end") };
+        assert!(error.len() <= ERROR_MAX);
+        assert!(error.starts_with("image a: ä") && error.ends_with("ä: name too long"), "{error}");
+        assert!(crate::records::encode(&record).len() < 2 * ERROR_MAX);
     }
 }

@@ -569,7 +569,7 @@ impl Work {
     async fn write(&self, changes: Vec<Change>, ended: bool) {
         let key = keys::grant(&self.shared.settings.name, &self.job, self.task);
         let back = ended.then(|| Change::Delete(key.clone()));
-        let changes: Vec<Change> = changes.into_iter().chain(back).collect();
+        let mut changes: Vec<Change> = changes.into_iter().chain(back).collect();
         let conditions = vec![Condition::Created(key, self.token)];
         loop {
             let write = self.shared.client.write_if(conditions.clone(), changes.clone(), None);
@@ -582,7 +582,12 @@ impl Work {
                 Err(e) => {
                     let (job, task) = (&*self.job, self.task);
                     tracing::warn!(job, task, error = %e, "what became of a task is not written");
-                    return;
+                    if !ended || changes.len() == 1 || self.shared.gives_up() {
+                        return;
+                    }
+                    // With its grant it would count as running for ever, and could not be stopped. So
+                    // only the grant is given back, and the scheduler records the task as lost.
+                    changes = changes.split_off(changes.len() - 1);
                 }
             }
         }
