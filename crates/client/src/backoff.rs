@@ -29,7 +29,8 @@ mod tests {
 
     #[test]
     fn pauses_double_after_each_round_up_to_a_limit() {
-        let ms = |failures, round| mean_pause(failures, 3, Duration::from_millis(round)).as_millis();
+        let ms =
+            |failures, round| mean_pause(failures, 3, Duration::from_millis(round)).as_millis();
         assert_eq!([1, 2, 3, 6, u32::MAX].map(|n| ms(n, 60_000)), [100, 100, 200, 400, 1_000]);
         assert_eq!(ms(50, 900), 300, "a short session tries all endpoints in time");
         assert_eq!(ms(50, 0), 100);

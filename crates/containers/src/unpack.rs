@@ -210,7 +210,9 @@ impl Layer<'_> {
             }
             if self.added_bytes > PATHS_MAX {
                 let most = PATHS_MAX >> 20;
-                return Err(invalid(format!("the file names of a layer take more than {most} MiB")));
+                return Err(invalid(format!(
+                    "the file names of a layer take more than {most} MiB"
+                )));
             }
             let kind = entry.header().entry_type();
             if matches!(kind, EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse) {

@@ -13,7 +13,8 @@ fn shortened(error: String) -> String {
         return error;
     }
     let half = (ERROR_MAX - ELLIPSIS.len()) / 2;
-    let (head, tail) = (error.floor_char_boundary(half), error.ceil_char_boundary(error.len() - half));
+    let (head, tail) =
+        (error.floor_char_boundary(half), error.ceil_char_boundary(error.len() - half));
     format!("{}{ELLIPSIS}{}", &error[..head], &error[tail..])
 }
 

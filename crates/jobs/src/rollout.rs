@@ -493,7 +493,8 @@ fn next(
         _ if record.job.once => {
             let waits = |i: &Instance<'_>| i.leaves() || stays(record, i) && !proven(i);
             let all_there = instances.len() == count as usize && !instances.iter().any(waits);
-            let mut due = old().filter(|i| i.well_ms().is_none()).chain(old().filter(|_| all_there));
+            let mut due =
+                old().filter(|i| i.well_ms().is_none()).chain(old().filter(|_| all_there));
             let found =
                 due.find(|i| !i.drained || !*moving && view.has_room_elsewhere(i.place, now_ms));
             *moving |= found.is_some_and(|i| i.drained);

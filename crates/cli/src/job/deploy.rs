@@ -12,7 +12,7 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use synod_agent::note;
+use synod_agent::{line, note};
 use synod_jobs::{Failed, Job, JobRecord, Jobs, Known, Port, Resolved, TaskState, View, now_ms};
 
 /// Most servers wait for requests most of the time.
@@ -278,9 +278,9 @@ fn told(connect: &Connect, name: &str, version: u64, nodes: &[String]) {
     match (connect.json(), nodes.len()) {
         (true, _) => println!("{}", json!({ "job": name, "version": version, "nodes": nodes })),
         (false, 0) => println!("{name}"),
-        (false, 1) => println!("{name}: 1 instance is well, at {}", nodes[0]),
+        (false, 1) => line!("{name}: 1 instance is well, at {}", nodes[0]),
         (false, count) => {
-            println!("{name}: {count} instances are well, at {}", nodes.join(", "));
+            line!("{name}: {count} instances are well, at {}", nodes.join(", "));
         }
     }
 }

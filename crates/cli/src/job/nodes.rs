@@ -2,6 +2,7 @@
 
 use crate::client::{Connect, table};
 use serde_json::{Value, json};
+use synod_agent::line;
 use synod_jobs::{Offer, View, now_ms};
 use synod_schedule::{Amounts, KINDS, Kind, NodeLeft, left};
 
@@ -114,7 +115,7 @@ pub(super) fn licences(connect: &Connect, view: &View) {
             true => {
                 println!("{}", json!({ "licence": name, "count": licences.count, "free": free }))
             }
-            false => println!("{name}  {free} of {} free", licences.count),
+            false => line!("{name}  {free} of {} free", licences.count),
         }
     }
 }

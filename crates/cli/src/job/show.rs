@@ -3,6 +3,7 @@
 use crate::Outcome;
 use crate::client::{Connect, show_in_line};
 use serde_json::{Value, json};
+use synod_agent::{line, printable};
 use synod_jobs::{
     Attempt, Job, JobRecord, Known, Measure, Rollout, Scaling, TaskRecord, View, now_ms,
 };
@@ -13,8 +14,10 @@ const TASKS_SHOWN: u32 = 50;
 /// Earlier runs of an instance that are told of.
 const RUNS_SHOWN: usize = 3;
 
+/// Indents each line, and escapes what a terminal would act on: the text may quote users.
 pub(super) fn indented(text: &str, by: &str) -> String {
-    text.lines().map(|line| format!("{by}{line}\n")).collect::<String>().trim_end().to_owned()
+    let lines: Vec<String> = text.lines().map(|line| format!("{by}{}", printable(line))).collect();
+    lines.join("\n").trim_end().to_owned()
 }
 
 /// What a program wrote, harmless to a terminal.
@@ -39,7 +42,7 @@ pub(super) fn too_large(job: &Job, why: &Why) -> String {
 pub(super) fn submitted(connect: &Connect, name: &str) {
     match connect.json() {
         true => println!("{}", json!({ "job": name })),
-        false => println!("{name}"),
+        false => line!("{name}"),
     }
 }
 
@@ -83,14 +86,14 @@ pub(super) fn plan(connect: &Connect, view: &View, job: &Job) {
         return;
     }
     for (task, node) in forecast.places.iter().take(TASKS_SHOWN as usize) {
-        println!("{}/{task} would begin now at {}", job.name, show_in_line(node.as_bytes()));
+        line!("{}/{task} would begin now at {}", job.name, show_in_line(node.as_bytes()));
     }
     for (victim, task, node) in &forecast.victims {
-        println!("{victim}/{task} at {} would make room", show_in_line(node.as_bytes()));
+        line!("{victim}/{task} at {} would make room", show_in_line(node.as_bytes()));
     }
     let waiting = job.count as usize - forecast.places.len();
     if waiting > 0 {
-        println!("{waiting} of {} would wait", tasks(job.count));
+        line!("{waiting} of {} would wait", tasks(job.count));
     }
     if let (Some(why), true) = (&forecast.why, forecast.victims.is_empty()) {
         println!("{}", indented(&why.to_string(), "  "));
@@ -139,23 +142,19 @@ fn job_json(view: &View, known: &Known<JobRecord>) -> Value {
 fn versions(name: &str, Rollout { version, open, before, failed, past }: &Rollout) {
     let before = before.as_ref().filter(|_| *open);
     match before {
-        Some(before) => println!(
+        Some(before) => line!(
             "  version {version} is to take the place of version {}, unless you say `synod job revert {name}`",
             before.number
         ),
-        None if *open => println!("  version {version} begins"),
-        None => println!("  version {version}"),
+        None if *open => line!("  version {version} begins"),
+        None => line!("  version {version}"),
     }
     let earlier: Vec<String> = past.iter().map(|version| version.number.to_string()).collect();
     if !earlier.is_empty() {
-        println!("  earlier versions: {}", earlier.join(", "));
+        line!("  earlier versions: {}", earlier.join(", "));
     }
     if let Some(failed) = failed {
-        println!(
-            "  version {} was given up: {}",
-            failed.version,
-            show_in_line(failed.why.as_bytes())
-        );
+        line!("  version {} was given up: {}", failed.version, show_in_line(failed.why.as_bytes()));
     }
 }
 
@@ -168,30 +167,30 @@ pub(super) fn job(connect: &Connect, view: &View, name: &str) -> Outcome {
         return Ok(());
     }
     let job = &known.record;
-    println!("{name}  {}", View::word(job, view.counts(job)));
+    line!("{name}  {}", View::word(job, view.counts(job)));
     match job.job.count {
-        1 => println!("  it needs {}", job.job.needs()),
-        count => println!("  each of its {count} tasks needs {}", job.job.needs()),
+        1 => line!("  it needs {}", job.job.needs()),
+        count => line!("  each of its {count} tasks needs {}", job.job.needs()),
     }
     if let Some(Scaling { min, max, requests, latency_ms, measure }) = &job.job.scaling {
         let open = match view.open_requests(name) {
             Some(open) => format!("{} are open", open.round()),
             None => "no balancer tells of any, so it does not shrink".into(),
         };
-        println!("  {min} to {max} instances, each for {requests} open requests: {open}");
+        line!("  {min} to {max} instances, each for {requests} open requests: {open}");
         if let Some(target) = latency_ms {
             let is = match view.latency(name).filter(|seen| seen.per_s > 0.0) {
                 Some(seen) => format!("they take {} ms", seen.p95_ms.round()),
                 None => "there are too few to say".into(),
             };
-            println!("  95 of 100 answers are to take {target} ms at most: {is}");
+            line!("  95 of 100 answers are to take {target} ms at most: {is}");
         }
         if let Some(Measure { query, target }) = measure {
             let gives = match view.measured.get(name) {
                 Some(value) => format!("gives {value}"),
                 None => "gives no number, so it does not shrink".into(),
             };
-            println!(
+            line!(
                 "  each is also for {target} of {}, which {gives}",
                 show_in_line(query.as_bytes())
             );
@@ -199,7 +198,7 @@ pub(super) fn job(connect: &Connect, view: &View, name: &str) -> Outcome {
     }
     if let Some(image) = &job.job.image {
         let digest = image.digest.as_ref().map_or("", |digest| digest.as_str());
-        println!("  image {} {digest}", show_in_line(image.name.as_bytes()));
+        line!("  image {} {digest}", show_in_line(image.name.as_bytes()));
     }
     if job.job.stays {
         versions(name, &job.rollout);
@@ -211,13 +210,13 @@ pub(super) fn job(connect: &Connect, view: &View, name: &str) -> Outcome {
         let version = version.map_or(String::new(), |version| format!(", version {version}"));
         let extra =
             if number < job.job.count { "" } else { " (an extra one, only for the update)" };
-        println!("  task {number}  {}{version}{extra}", state_of(view, job, number));
+        line!("  task {number}  {}{version}{extra}", state_of(view, job, number));
         let Some(task) = view.task(name, number) else { continue };
         if !task.unwell.is_empty() {
-            println!("    its checks fail: {}", show_in_line(task.unwell.as_bytes()));
+            line!("    its checks fail: {}", show_in_line(task.unwell.as_bytes()));
         }
         for before in &task.before[task.before.len().saturating_sub(runs_shown)..] {
-            println!("    {}", earlier_run(job, before));
+            line!("    {}", earlier_run(job, before));
         }
         let stderr = view.last_words(name, number);
         if !stderr.is_empty() {
@@ -225,7 +224,7 @@ pub(super) fn job(connect: &Connect, view: &View, name: &str) -> Outcome {
         }
     }
     if job.job.count > TASKS_SHOWN {
-        println!("  ({} more; --output json has all)", job.job.count - TASKS_SHOWN);
+        line!("  ({} more; --output json has all)", job.job.count - TASKS_SHOWN);
     }
     if let Some(why) = view.why(known) {
         println!("  it waits:\n{}", indented(&why.to_string(), "    "));
@@ -246,14 +245,26 @@ pub(super) fn list(connect: &Connect, view: &View) {
         return;
     }
     if all.is_empty() {
-        println!("there are no jobs; `synod job run --command PROGRAM` runs one");
+        line!("there are no jobs; `synod job run --command PROGRAM` runs one");
     }
     for (name, known) in all {
         let counts = view.counts(&known.record);
         let [waiting, running, done, failed] = counts;
-        println!(
+        line!(
             "{name:<24} {:<9} {waiting} wait, {running} run, {done} done, {failed} failed",
             View::word(&known.record, counts)
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reason_cannot_control_the_terminal() {
+        let why = "2 nodes lack rack = \x1b[2J\x07\nnearest: n1\u{202e}\n";
+        let shown = "  2 nodes lack rack = \\u{1b}[2J\\u{7}\n  nearest: n1\\u{202e}";
+        assert_eq!(indented(why, "  "), shown);
     }
 }
