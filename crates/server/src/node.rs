@@ -148,6 +148,7 @@ async fn serve(settings: &Settings) -> Outcome {
     let shown = objects::ObjectsPage::default();
     let (serving, recording, door) =
         open(settings, &handle, monitor.as_ref(), &shown, &listening).await?;
+    handle.client_ports_opened();
     let objects = objects::start(settings, &door, &shown).await?;
     let jobs = jobs::start(settings, &handle, &listening, serving.inside())?;
     let (mut ready, mut stop) = (false, synod_jobs::Stop::Ends);
@@ -304,7 +305,6 @@ async fn open(
     let own = (handle.clone(), door.clone(), listening.to_vec());
     tokio::spawn(cells::listen(own.0, own.1, own.2, of_pages, limits));
     let serving = listen(front, settings, listening, limits).await?;
-    handle.client_ports_opened();
     actions.open(serving.inside());
     addresses::tell(settings, &everywhere, handle.published().users().enabled);
     Ok((serving, recording, door))

@@ -22,7 +22,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use synod_agent::{note, terminal};
 pub(crate) use synod_jobs::units::bytes;
-use synod_jobs::{Jobs, QueueShare, Refused, keeper};
+use synod_jobs::{Job, Jobs, QueueShare, Refused, keeper};
 use what::What;
 pub(crate) use what::seconds;
 
@@ -194,13 +194,7 @@ impl JobArgs {
         let jobs = Jobs::new(synod_agent::access::connect(&connect.endpoints).await?);
         match self.command {
             JobCommand::Run { what, detach, anyway } => {
-                let view = within(&connect, jobs.view()).await?;
-                let job = near::found(what.job(&view)?).await;
-                if !anyway && let Some(why) = view.why_not(&job).filter(|why| !why.ever) {
-                    return Err(show::too_large(&job, &why));
-                }
-                volumes::warn(&connect, &jobs, &job).await;
-                within(&connect, jobs.submit(&job)).await?;
+                let job = submit(&connect, &jobs, *what, anyway).await?;
                 if detach {
                     show::submitted(&connect, &job.name);
                     return Ok(());
@@ -272,6 +266,18 @@ impl JobArgs {
             | JobCommand::Trial(_) => Ok(()),
         }
     }
+}
+
+/// Submits a job. Unless `anyway` is set, one that no node could run is refused.
+async fn submit(connect: &Connect, jobs: &Jobs, what: What, anyway: bool) -> Outcome<Job> {
+    let view = within(connect, jobs.view()).await?;
+    let job = near::found(what.job(&view)?).await;
+    if !anyway && let Some(why) = view.why_not(&job).filter(|why| !why.ever) {
+        return Err(show::too_large(&job, &why));
+    }
+    volumes::warn(connect, jobs, &job).await;
+    within(connect, jobs.submit(&job)).await?;
+    Ok(job)
 }
 
 /// `synod explain job`: how a job is, and why it waits.
