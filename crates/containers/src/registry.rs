@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind, Read};
 use std::time::Duration;
 use synod_client::Client;
-use synod_oci::{Descriptor, Digest, KINDS, MANIFEST_MAX, Manifest, Named};
+use synod_oci::{Config, Descriptor, Digest, KINDS, MANIFEST_MAX, Manifest, Named};
 use synod_s3::client::{Account, Buckets, Place};
 use synod_s3::{ACCESS, Access, IMAGES, NODES, Node};
 use tokio::net::TcpStream;
@@ -13,6 +13,8 @@ use tokio::net::TcpStream;
 const CONNECT_WITHIN: Duration = Duration::from_secs(1);
 /// The longest configuration of an image, bytes.
 const CONFIG_MAX: u64 = 8 << 20;
+/// The most layers of an image. Docker builds no more than about 125.
+const LAYERS_MAX: usize = 500;
 const REGION: &str = "us-east-1";
 
 /// An image as somebody has named it, and which one that was then.
@@ -35,6 +37,13 @@ pub struct Registry {
 
 fn host_of(url: &str) -> &str {
     url.split_once("://").map_or(url, |(_, host)| host).trim_end_matches('/')
+}
+
+fn check_layer_count(count: usize) -> io::Result<()> {
+    if count > LAYERS_MAX {
+        return Err(io::Error::other(format!("it has {count} layers; the limit is {LAYERS_MAX}")));
+    }
+    Ok(())
 }
 
 /// A node that answers, best this one.
@@ -135,6 +144,13 @@ impl Registry {
         String::from_utf8_lossy(&digest).trim().parse()
     }
 
+    /// The paths that an image declares with `VOLUME`. It may wait for answers.
+    pub fn volumes(&self, image: &Resolved) -> Result<Vec<String>, String> {
+        let digest = image.digest.clone().map_or_else(|| self.resolve(&image.name), Ok)?;
+        let (config, _) = self.manifest(&digest).map_err(|e| e.to_string())?;
+        Ok(Config::read(&config)?.volumes())
+    }
+
     /// A layer, from its first byte on.
     pub fn layer(&self, layer: &Descriptor) -> impl Read + use<> {
         self.buckets.read(&Registry::blob(&layer.digest), 0, layer.size, None).begin()
@@ -176,9 +192,22 @@ impl Registry {
         };
         match manifest {
             Manifest::Image { config, layers } => {
+                check_layer_count(layers.len())?;
                 Ok((self.small(&config.digest, CONFIG_MAX)?, layers))
             }
             Manifest::List(_) => Err(io::Error::other("a list of lists is no image")),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn too_many_layers_are_refused() {
+        assert!(check_layer_count(LAYERS_MAX).is_ok());
+        let why = check_layer_count(2_000).expect_err("too many").to_string();
+        assert_eq!(why, "it has 2000 layers; the limit is 500");
     }
 }

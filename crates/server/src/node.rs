@@ -126,7 +126,8 @@ pub fn run_node(settings: &Settings) -> Outcome {
 async fn serve(settings: &Settings) -> Outcome {
     secure::prepare(settings)?;
     let listening = settings.listen()?;
-    let config = settings.host()?;
+    let mut config = settings.host()?;
+    config.cell.leases_paused = true;
     let mut terminate = signal(SignalKind::terminate()).map_err(|e| e.to_string())?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
     let mut hangup = signal(SignalKind::hangup()).map_err(|e| e.to_string())?;
@@ -147,6 +148,7 @@ async fn serve(settings: &Settings) -> Outcome {
     let shown = objects::ObjectsPage::default();
     let (serving, recording, door) =
         open(settings, &handle, monitor.as_ref(), &shown, &listening).await?;
+    handle.client_ports_opened();
     let objects = objects::start(settings, &door, &shown).await?;
     let jobs = jobs::start(settings, &handle, &listening, serving.inside())?;
     let (mut ready, mut stop) = (false, synod_jobs::Stop::Ends);

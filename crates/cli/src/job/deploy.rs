@@ -4,7 +4,7 @@ use super::follow::views;
 use super::reach::measure;
 use super::size::{self, By, Count, sized};
 use super::what::{Resources, variable};
-use super::{file, show, within};
+use super::{file, show, volumes, within};
 use crate::Outcome;
 use crate::client::{Connect, routes};
 use clap::Args;
@@ -12,7 +12,7 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use synod_agent::note;
+use synod_agent::{line, note};
 use synod_jobs::{Failed, Job, JobRecord, Jobs, Known, Port, Resolved, TaskState, View, now_ms};
 
 /// Most servers wait for requests most of the time.
@@ -117,14 +117,15 @@ impl DeployArgs {
         let client = synod_agent::access::connect(&self.connect.endpoints).await?;
         let jobs = Jobs::new(client.clone());
         let change = |was: Option<&Job>| self.job(file.as_ref(), was);
-        if !self.anyway {
-            let view = within(&self.connect, jobs.view()).await?;
-            let was = view.jobs.get(&self.name).map(|known| &known.record.job);
-            let job = change(was.filter(|job| job.stays))?;
-            if let Some(why) = view.why_not(&job).filter(|why| !why.ever) {
-                return Err(show::too_large(&job, &why));
-            }
+        let view = within(&self.connect, jobs.view()).await?;
+        let was = view.jobs.get(&self.name).map(|known| &known.record.job);
+        let job = change(was.filter(|job| job.stays))?;
+        if !self.anyway
+            && let Some(why) = view.why_not(&job).filter(|why| !why.ever)
+        {
+            return Err(show::too_large(&job, &why));
         }
+        volumes::warn(&self.connect, &jobs, &job).await;
         for word in self.swallowed() {
             note(&format!(
                 "{word} belongs to the program, as all that follows --command: if it is meant for the service, \
@@ -277,9 +278,9 @@ fn told(connect: &Connect, name: &str, version: u64, nodes: &[String]) {
     match (connect.json(), nodes.len()) {
         (true, _) => println!("{}", json!({ "job": name, "version": version, "nodes": nodes })),
         (false, 0) => println!("{name}"),
-        (false, 1) => println!("{name}: 1 instance is well, at {}", nodes[0]),
+        (false, 1) => line!("{name}: 1 instance is well, at {}", nodes[0]),
         (false, count) => {
-            println!("{name}: {count} instances are well, at {}", nodes.join(", "));
+            line!("{name}: {count} instances are well, at {}", nodes.join(", "));
         }
     }
 }
@@ -369,7 +370,7 @@ impl Progress {
             return;
         }
         let mut words = Vec::new();
-        if let Some(why) = view.why(known) {
+        if let Some(why) = view.why(known).or_else(|| view.why_not_moved(name, now_ms())) {
             words.push(format!("{name} waits\n{}", show::indented(&why.to_string(), "  ")));
         }
         for number in 0..=record.job.count {
