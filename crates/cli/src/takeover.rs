@@ -5,8 +5,12 @@
 //!
 //! **Invariants**
 //! - A copy counts as a node's only when it has that revision.
+//! - A copy with leases counts as a node's only when etcd has stopped, since the alarm does not stop renewals.
 //! - What it holds depends on etcd's last state alone, not on when it began. Copies that differ all the same
 //!   belong to different clusters, and refuse each other.
+
+mod shutdown;
+mod switch;
 
 use crate::Outcome;
 use crate::bbolt::Bbolt;
@@ -18,8 +22,8 @@ use std::time::Duration;
 use synod_agent::{access, note, words};
 use synod_client::Connection;
 use synod_etcd_proto::etcdserverpb::{
-    self as pb, auth_client::AuthClient, kv_client::KvClient, lease_client::LeaseClient,
-    maintenance_client::MaintenanceClient, watch_client::WatchClient,
+    self as pb, alarm_request::AlarmAction, auth_client::AuthClient, kv_client::KvClient,
+    lease_client::LeaseClient, maintenance_client::MaintenanceClient, watch_client::WatchClient,
 };
 use synod_etcd_proto::mvccpb;
 use synod_etcd_proto::synod::v1::{self, cells_client::CellsClient};
@@ -67,7 +71,7 @@ pub fn run(TakeoverArgs { what, connect }: TakeoverArgs) -> Outcome {
         }
         match what {
             What::Follow(node) => follow(&node, &connect, etcd).await,
-            What::Switch => switch(&connect, etcd).await,
+            What::Switch => switch::run(&connect, &etcd).await,
         }
     })
 }
@@ -101,29 +105,19 @@ async fn log_in(connect: &Connect, address: &str) -> Outcome<Connection> {
     last_revision(connect, &etcd).await.map(|_| etcd)
 }
 
-fn alarm(action: pb::alarm_request::AlarmAction) -> pb::AlarmRequest {
-    let alarm = pb::AlarmType::Corrupt.into();
-    pb::AlarmRequest { action: action.into(), member_id: SWITCHED, alarm }
-}
-
-async fn switch(connect: &Connect, etcd: Connection) -> Outcome {
-    let raise = alarm(pb::alarm_request::AlarmAction::Activate);
-    connect.call(MaintenanceClient::new(etcd.clone()).alarm(raise)).await?;
-    let revision = last_revision(connect, &etcd).await?.ok_or("somebody disarmed the alarm")?;
-    match connect.json() {
-        true => println!("{}", serde_json::json!({ "revision": revision })),
-        false => println!("etcd refuses writes from now on; its last revision is {revision}"),
-    }
-    Ok(())
+/// Sends a request about the switch's alarm. Returns etcd's revision if the answer lists that alarm.
+async fn alarm(connect: &Connect, etcd: &Connection, action: AlarmAction) -> Outcome<Option<i64>> {
+    let corrupt = pb::AlarmType::Corrupt.into();
+    let request = pb::AlarmRequest { action: action.into(), member_id: SWITCHED, alarm: corrupt };
+    let found = connect.call(MaintenanceClient::new(etcd.clone()).alarm(request)).await?;
+    let is_switched = found.alarms.iter().any(|alarm| alarm.member_id == SWITCHED);
+    Ok(found.header.filter(|_| is_switched).map(|header| header.revision))
 }
 
 /// etcd's last revision, if it was switched. All members agree on the question, too: so the one that
 /// answers has applied all that came before the alarm.
 async fn last_revision(connect: &Connect, etcd: &Connection) -> Outcome<Option<i64>> {
-    let list = alarm(pb::alarm_request::AlarmAction::Get);
-    let found = connect.call(MaintenanceClient::new(etcd.clone()).alarm(list)).await?;
-    let is_switched = found.alarms.iter().any(|alarm| alarm.member_id == SWITCHED);
-    Ok(found.header.filter(|_| is_switched).map(|header| header.revision))
+    alarm(connect, etcd, AlarmAction::Get).await
 }
 
 /// Changes with every change of users and roles.
@@ -161,9 +155,12 @@ async fn follow(node: &NewNode, connect: &Connect, mut etcd: Connection) -> Outc
         copy.revision = etcd_snapshot::pairs(&file, &mut copy.import, put)?.revision;
         copy.users = etcd_snapshot::users(&file)?;
     }
-    let mut leases = loop {
+    let (mut leases, members) = loop {
         match copy.until_switched(&etcd).await {
-            Ok(leases) => break leases,
+            Ok(leases) => match shutdown::members(connect, &etcd).await {
+                Ok(members) => break (leases, members),
+                Err(why) => note(&format!("{why}; trying again")),
+            },
             Err(Stop::Failed(why)) => return Err(why),
             Err(Stop::Lost(why)) => note(&format!("{why}; trying again")),
         }
@@ -180,6 +177,9 @@ async fn follow(node: &NewNode, connect: &Connect, mut etcd: Connection) -> Outc
     let all: Vec<&[u8]> = pairs.iter().flat_map(|(_, key, value)| [&key[..], &value[..]]).collect();
     target.tell_apart(synod_base::hash64(&all));
     target.put(pairs).map_err(|e| e.to_string())?;
+    if !leases.is_empty() {
+        shutdown::wait(connect, &etcd, &members, revision).await?;
+    }
     node.finish(target, 0, keys, connect.output)
 }
 

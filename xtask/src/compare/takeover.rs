@@ -139,7 +139,7 @@ impl Bench {
         let (first, again, restored, back) = (first?, again?, restored?, back?);
         let [theirs, ours] =
             ["theirs.db", "ours.db"].map(|f| self.dir.join(f).display().to_string());
-        let (_etcd, _) = self.start(&first, false)?;
+        let (etcd, _) = self.start(&first, false)?;
         self.fill(&first)?;
         let state = self.state(&first)?;
         let goes_on = |node: &Node, is_synod| {
@@ -160,13 +160,18 @@ impl Bench {
         let takes_back = self.etcdutl(&ours, &back)?;
         goes_on(&back, false)?;
         let following = following?;
-        let (in_step, pause) = self.take_over(&first, &following)?;
+        let (in_step, pause) = self.take_over(&first, etcd, &following)?;
         goes_on(&following, true)?;
         Ok([etcd_saves, etcdutl, etcd_starts, restores, starts, in_step, pause, saves, takes_back])
     }
 
     /// What the copy takes until it is in step, and the time from the switch until the new node answers.
-    fn take_over(&self, etcd: &Node, new: &Node) -> Result<(String, String), String> {
+    fn take_over(
+        &self,
+        etcd: &Node,
+        running: Running,
+        new: &Node,
+    ) -> Result<(String, String), String> {
         let words =
             |what: &str| ["takeover", what, ROOT, "--endpoints", &etcd.client].map(String::from);
         let (log, args) =
@@ -176,6 +181,9 @@ impl Bench {
         let in_step = cost(&mut copy.0[0], is_in_step)?;
         let begun = Instant::now();
         output(Command::new(&self.synod).args(words("switch")))?;
+        let asks = || std::fs::read_to_string(&log).is_ok_and(|log| log.contains("stop etcd"));
+        until("the copy's request to stop etcd", asks)?;
+        drop(running);
         cost(&mut copy.0[0], || false)?;
         self.start(new, true)?;
         Ok((in_step, format!("{:.1} s", begun.elapsed().as_secs_f64())))

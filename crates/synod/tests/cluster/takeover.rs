@@ -1,9 +1,9 @@
 //! Three nodes take over a real etcd while a client writes to it.
 
 use crate::common::shell::{run, synod, text, until};
-use crate::common::{Cluster, Etcd, block_on};
+use crate::common::{Cluster, Etcd, block_on, etcdctls};
 use crate::snapshots::{Process, ctl, fill, pairs};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use synod_etcd_proto::etcdserverpb::{self as pb, auth_client::AuthClient, kv_client::KvClient};
 use tonic::Request;
@@ -64,10 +64,23 @@ fn follow(cluster: &Cluster, i: usize, etcd: &str) -> Process {
         .stderr(std::fs::File::create(&log).expect("a file"))
         .spawn();
     let follower = Process(child.expect("it starts"));
-    until("a copy in step", || {
-        std::fs::read_to_string(&log).is_ok_and(|log| log.contains("in step"))
-    });
+    until_copy_says(cluster, i, "in step");
     follower
+}
+
+fn until_copy_says(cluster: &Cluster, i: usize, words: &str) {
+    let log = cluster.folder().join(format!("follow{i}"));
+    until(words, || std::fs::read_to_string(&log).is_ok_and(|log| log.contains(words)));
+}
+
+fn is_running(process: &mut Process) -> bool {
+    process.0.try_wait().expect("it ran").is_none()
+}
+
+/// Waits for the process to end, and returns whether it succeeded.
+fn succeeds(process: &mut Process) -> bool {
+    until("a process to end", || !is_running(process));
+    process.0.wait().expect("it ended").success()
 }
 
 #[test]
@@ -96,9 +109,13 @@ fn three_nodes_take_over_an_etcd_and_lose_no_write() {
         drop(switch);
         (writer.join().expect("it wrote"), followers)
     });
-    for follower in &mut followers {
-        until("the copy's end", || follower.0.try_wait().expect("it ran").is_some());
-        assert!(follower.0.wait().expect("it ended").success());
+    // This etcd is needed for the comparison and nobody renews its leases, so the operator's
+    // confirmation stands in for stopping it.
+    for (i, follower) in followers.iter_mut().enumerate() {
+        until_copy_says(&cluster, i, "stop etcd");
+        let confirm = format!("kill -USR1 {}", follower.0.id());
+        assert!(Command::new("sh").args(["-c", &confirm]).status().expect("sh runs").success());
+        assert!(succeeds(follower));
     }
     (0..3).for_each(|i| cluster.spawn(i));
     until("three nodes", || (0..3).all(|i| cluster.log(i).contains("ready to serve client")));
@@ -133,6 +150,56 @@ fn three_nodes_take_over_an_etcd_and_lose_no_write() {
     assert!(hashes.iter().all(|hash| hash.is_some() && *hash == hashes[0]), "{hashes:?}");
     let refused = run(&cluster.endpoints(), &[&["takeover", "switch"][..], &ROOT].concat());
     assert!(text(&refused.stderr).contains("this is a Synod"), "{}", text(&refused.stderr));
+}
+
+#[test]
+fn a_lock_cannot_pass_on_while_etcd_renews_its_lease() {
+    let (etcd, mut cluster) = (Etcd::start(), Cluster::prepare(3, &[]));
+    let theirs = format!("127.0.0.1:{}", etcd.client);
+    block_on(etcd.channel());
+    let holder = Command::new(&etcdctls()[1])
+        .args(["--endpoints", &theirs, "lock", "--ttl", "5", "printer"])
+        .env("ETCDCTL_API", "3")
+        .stdout(Stdio::null())
+        .spawn();
+    let mut holder = Process(holder.expect("etcdctl starts"));
+    let is_held = |at: &str| ctl(at, &["get", "printer/", "--prefix"]).contains("printer/");
+    until("the lock", || is_held(&theirs));
+    let mut copies: Vec<Process> = (0..3).map(|i| follow(&cluster, i, &theirs)).collect();
+    // Nobody renews this lease: when it runs out, the lock's would have, too.
+    let granted = ctl(&theirs, &["lease", "grant", "7"]);
+    let clock = granted.split(' ').nth(1).expect("an id");
+    drop(Switch(&theirs));
+    (0..3).for_each(|i| until_copy_says(&cluster, i, "stop etcd"));
+    until("the lock's time to live to pass", || {
+        let left = ctl(&theirs, &["lease", "timetolive", clock]);
+        ["remaining(0s)", "remaining(-", "expired"].iter().any(|words| left.contains(words))
+    });
+    assert!(is_running(&mut holder), "etcd renews the lease despite the alarm");
+    assert!(copies.iter_mut().all(is_running), "no copy finishes while etcd runs");
+    assert!(cluster.nodes.iter().all(|node| !node.dir.join("member.json").exists()));
+
+    drop(etcd);
+    assert!(copies.iter_mut().all(succeeds));
+    cluster.start_all();
+    until("the lock to be free", || !is_held(&cluster.endpoint(0)));
+    assert!(!succeeds(&mut holder), "the old holder learns that it lost the lock");
+}
+
+#[test]
+fn a_waiting_copy_fails_when_the_switch_is_undone() {
+    let (etcd, cluster) = (Etcd::start(), Cluster::prepare(3, &[]));
+    let theirs = format!("127.0.0.1:{}", etcd.client);
+    block_on(etcd.channel());
+    ctl(&theirs, &["lease", "grant", "900"]);
+    let mut copy = follow(&cluster, 0, &theirs);
+    drop(Switch(&theirs));
+    until_copy_says(&cluster, 0, "stop etcd");
+    ctl(&theirs, &["alarm", "disarm"]);
+    assert!(!succeeds(&mut copy));
+    until_copy_says(&cluster, 0, "the switch was undone");
+    assert!(!cluster.nodes[0].dir.join("member.json").exists());
+    ctl(&theirs, &["put", "writes", "work"]);
 }
 
 /// Switches when it is dropped: the writer ends then, also if the test has failed.

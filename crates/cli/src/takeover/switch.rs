@@ -1,0 +1,123 @@
+//! `synod takeover switch`: raises the alarm that makes etcd refuse writes, or leaves etcd as it was.
+
+use super::{alarm, users_mark};
+use crate::Outcome;
+use crate::client::Connect;
+use synod_agent::note;
+use synod_client::Connection;
+use synod_etcd_proto::etcdserverpb::{
+    self as pb, alarm_request::AlarmAction, maintenance_client::MaintenanceClient,
+};
+
+/// Major and minor version of the oldest etcd that can be taken over.
+const OLDEST_ETCD: (u32, u32) = (3, 5);
+
+pub(super) async fn run(connect: &Connect, etcd: &Connection) -> Outcome {
+    let checked = check(connect, etcd).await;
+    checked.map_err(|why| format!("{why}; nothing was changed in etcd"))?;
+    let revision = raise(async |action| alarm(connect, etcd, action).await).await?;
+    match connect.json() {
+        true => println!("{}", serde_json::json!({ "revision": revision })),
+        false => println!("etcd refuses writes from now on; its last revision is {revision}"),
+    }
+    note("if etcd has leases, the copies wait for you to stop it: do so when all of them ask");
+    Ok(())
+}
+
+/// Checks that copies can finish against this etcd.
+async fn check(connect: &Connect, etcd: &Connection) -> Outcome {
+    let mut maintenance = MaintenanceClient::new(etcd.clone());
+    check_version(&connect.call(maintenance.status(pb::StatusRequest {})).await?.version)?;
+    users_mark(connect, etcd).await.map(drop)
+}
+
+fn check_version(version: &str) -> Outcome {
+    let mut numbers = version.split('.').map(|number| number.parse::<u32>().ok());
+    let found = numbers.next().flatten().zip(numbers.next().flatten());
+    if found.is_some_and(|found| found >= OLDEST_ETCD) {
+        return Ok(());
+    }
+    let (major, minor) = OLDEST_ETCD;
+    Err(format!(
+        "etcd must be {major}.{minor} or later, and this is {version:?}: upgrade it, or move a \
+         snapshot with `synod snapshot restore`"
+    ))
+}
+
+/// Raises the alarm and returns etcd's last revision. `send` behaves like [`alarm`].
+async fn raise(mut send: impl AsyncFnMut(AlarmAction) -> Outcome<Option<i64>>) -> Outcome<i64> {
+    // An earlier switch must never be undone: Synod may have taken writes since.
+    if let Some(revision) = send(AlarmAction::Get).await? {
+        return Ok(revision);
+    }
+    let confirmed = match send(AlarmAction::Activate).await {
+        Ok(_) => send(AlarmAction::Get).await,
+        // A request without an answer may still have been applied.
+        Err(why) => Err(why),
+    };
+    let why = match confirmed {
+        Ok(Some(revision)) => return Ok(revision),
+        Ok(None) => "etcd does not confirm the alarm".to_owned(),
+        Err(why) => why,
+    };
+    Err(match send(AlarmAction::Deactivate).await {
+        Ok(_) => format!(
+            "{why}; the switch is undone and etcd takes writes: remove any copy that has finished"
+        ),
+        Err(also) => format!(
+            "{why}; undoing the switch failed too ({also}), so etcd may refuse writes: switch \
+             again, or run `etcdctl alarm disarm`"
+        ),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use AlarmAction::{Activate, Deactivate, Get};
+
+    /// Runs the switch against scripted answers; returns its result and the requests that it sent.
+    fn switch(answers: Vec<Outcome<Option<i64>>>) -> (Outcome<i64>, Vec<AlarmAction>) {
+        let (mut answers, mut sent) = (answers.into_iter(), Vec::new());
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        let result = runtime.block_on(raise(async |action| {
+            sent.push(action);
+            answers.next().expect("an answer")
+        }));
+        (result, sent)
+    }
+
+    #[test]
+    fn old_and_unknown_versions_are_refused() {
+        for version in ["3.5.1", "3.7.0-alpha.0", "3.10.2", "4.0.0"] {
+            assert_eq!(check_version(version), Ok(()), "{version}");
+        }
+        for version in ["3.4.23", "2.9.0", "3", ""] {
+            assert!(check_version(version).is_err(), "{version}");
+        }
+    }
+
+    #[test]
+    fn a_confirmed_alarm_stays() {
+        let first = switch(vec![Ok(None), Ok(Some(7)), Ok(Some(7))]);
+        assert_eq!(first, (Ok(7), vec![Get, Activate, Get]));
+        assert_eq!(switch(vec![Ok(Some(7))]), (Ok(7), vec![Get]));
+        assert_eq!(switch(vec![Err("timeout".into())]).1, [Get]);
+    }
+
+    #[test]
+    fn a_failed_switch_is_undone() {
+        let timeout = || -> Outcome<Option<i64>> { Err("timeout".into()) };
+        for answers in [
+            vec![Ok(None), timeout(), Ok(None)],
+            vec![Ok(None), Ok(None), Ok(None), Ok(None)],
+            vec![Ok(None), Ok(Some(7)), timeout(), Ok(None)],
+        ] {
+            let (result, sent) = switch(answers);
+            assert!(result.is_err_and(|why| why.contains("is undone")));
+            assert_eq!(sent.last(), Some(&Deactivate));
+        }
+        let (result, _) = switch(vec![Ok(None), timeout(), timeout()]);
+        assert!(result.is_err_and(|why| why.contains("etcdctl alarm disarm")));
+    }
+}
