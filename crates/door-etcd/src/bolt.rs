@@ -14,6 +14,8 @@ const WHOLE: u16 = 4;
 const FREE: u16 = 16;
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
+/// bbolt panics when it rebalances a page whose parent has fewer children.
+const CHILDREN_MIN: usize = 2;
 /// Of an entry whose value names another tree.
 const BUCKET: u32 = 1;
 
@@ -46,6 +48,27 @@ pub fn begin(root: u64, pages: u64) -> Vec<u8> {
         finish([vec![0; HEAD], about].concat(), id, WHOLE, 0)
     };
     [whole(0), whole(1), finish(vec![0; HEAD], 2, FREE, 0)].concat()
+}
+
+/// Splits a level of at least [`CHILDREN_MIN`] pages into the children of each branch above it. A
+/// branch overflows its page where it would otherwise have too few.
+fn branches(mut level: &[(Vec<u8>, u64)]) -> Vec<&[(Vec<u8>, u64)]> {
+    let mut groups = Vec::new();
+    while !level.is_empty() {
+        let sizes = level.iter().scan(HEAD, |bytes, (key, _)| {
+            *bytes += ENTRY + key.len();
+            Some(*bytes)
+        });
+        let fitting = sizes.take_while(|bytes| *bytes <= PAGE).count();
+        let count = match fitting.max(CHILDREN_MIN) {
+            _ if fitting == level.len() || level.len() < 2 * CHILDREN_MIN => level.len(),
+            count => count.min(level.len() - CHILDREN_MIN),
+        };
+        let (group, rest) = level.split_at(count);
+        groups.push(group);
+        level = rest;
+    }
+    groups
 }
 
 /// A tree that is being written.
@@ -114,18 +137,9 @@ impl Tree {
         let mut level = std::mem::take(&mut self.leaves);
         while level.len() > 1 {
             let mut above = Vec::new();
-            let mut left = level.into_iter().peekable();
-            while left.peek().is_some() {
-                let (mut below, mut bytes) = (Vec::new(), HEAD);
-                while let Some((key, id)) =
-                    left.next_if(|(key, _)| bytes + ENTRY + key.len() <= PAGE || bytes == HEAD)
-                {
-                    bytes += ENTRY + key.len();
-                    below.push((key, id));
-                }
-                let id = self.next;
-                pages.extend(self.branch(&below));
-                above.extend(below.into_iter().next().map(|(key, _)| (key, id)));
+            for below in branches(&level) {
+                above.push((below[0].0.clone(), self.next));
+                pages.extend(self.branch(below));
             }
             level = above;
         }
@@ -142,5 +156,89 @@ impl Tree {
         }
         let id = self.next;
         self.add(page, id, BRANCH, below.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The length of a key in etcd's history.
+    const REVISION_KEY: usize = 17;
+
+    fn number(bytes: &[u8], at: usize, width: usize) -> usize {
+        bytes[at..at + width].iter().rev().fold(0, |n, byte| (n << 8) | usize::from(*byte))
+    }
+
+    /// Checks the subtree at page `id`, marks its pages and appends its keys. Returns its height.
+    fn walk<'f>(file: &'f [u8], id: usize, used: &mut [bool], keys: &mut Vec<&'f [u8]>) -> usize {
+        let pages = 1 + number(file, id * PAGE + 12, 4);
+        let page = &file[id * PAGE..(id + pages) * PAGE];
+        assert_eq!(number(page, 0, 8), id);
+        assert!(!used[id..id + pages].contains(&true), "page {id} is used twice");
+        used[id..id + pages].fill(true);
+        let (kind, count) = (number(page, 8, 2), number(page, 10, 2));
+        let key = |entry: usize, field: usize| {
+            let start = entry + number(page, entry + field, 4);
+            start..start + number(page, entry + field + 4, 4)
+        };
+        let entries = (0..count).map(|n| HEAD + n * ENTRY);
+        if kind == usize::from(LEAF) {
+            assert_eq!(count, 1, "each pair fills a leaf");
+            keys.extend(entries.map(|entry| &page[key(entry, 4)]));
+            return 0;
+        }
+        assert_eq!(kind, usize::from(BRANCH));
+        assert!(count >= 2, "branch {id} has {count} children");
+        let mut heights = Vec::new();
+        for entry in entries {
+            let first = keys.len();
+            heights.push(walk(file, number(page, entry + 8, 8), used, keys));
+            assert_eq!(keys[first], &page[key(entry, 0)], "a branch has each child's first key");
+        }
+        assert!(heights.iter().all(|height| *height == heights[0]), "the tree is balanced");
+        heights[0] + 1
+    }
+
+    /// Writes and checks a tree with one leaf for each key length. Returns its height.
+    fn check(lengths: impl Iterator<Item = usize>) -> usize {
+        let key = |(n, length): (usize, usize)| {
+            let mut key = n.to_be_bytes().to_vec();
+            key.resize(length, b'k');
+            key
+        };
+        let written: Vec<Vec<u8>> = lengths.enumerate().map(key).collect();
+        let (mut tree, mut file) = (Tree::new(0), Vec::new());
+        for key in &written {
+            file.append(&mut tree.push(key.clone(), vec![0; PAGE / 2]).unwrap_or_default());
+        }
+        let (mut rest, root, pages) = tree.end();
+        file.append(&mut rest);
+        assert_eq!(file.len(), pages as usize * PAGE);
+        let (mut used, mut keys) = (vec![false; pages as usize], Vec::new());
+        let height = walk(&file, root as usize, &mut used, &mut keys);
+        assert!(!used.contains(&false), "every page is reachable");
+        assert!(keys == written, "the keys of {} leaves are all there, in order", written.len());
+        height
+    }
+
+    #[test]
+    fn trees_of_every_size_are_valid() {
+        let fanout = (PAGE - HEAD) / (ENTRY + REVISION_KEY);
+        let full = fanout * fanout;
+        for leaves in (1..=300).chain(full - 1..=full + 2).chain([full + fanout + 1]) {
+            let height = [1, fanout, full].iter().filter(|most| leaves > **most).count();
+            assert_eq!(check(std::iter::repeat_n(REVISION_KEY, leaves)), height, "{leaves}");
+        }
+    }
+
+    #[test]
+    fn trees_with_long_keys_are_valid() {
+        for leaves in 1..=20 {
+            for length in [1_300, 2_024, 2_025, PAGE, 32_000] {
+                check(std::iter::repeat_n(length, leaves));
+                check([8, length, length, 8, 8].into_iter().cycle().take(leaves));
+            }
+        }
     }
 }

@@ -13,6 +13,7 @@ mod dashboards;
 mod deploy;
 mod differential;
 mod elections;
+mod etcd_export;
 mod explain;
 mod faults;
 mod files;
