@@ -3,6 +3,7 @@
 //! **Invariant**: nothing in a file is believed. Places beyond its end, trees that lead back into
 //! themselves and unknown kinds of pages are told as damage.
 
+use std::collections::HashSet;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -20,6 +21,8 @@ const LEAF: u16 = 2;
 /// The description of the whole, behind the page's head: 56 bytes and their hash.
 const WHOLE: usize = 56;
 const PAGE_SIZES: [u64; 5] = [4 << 10, 8 << 10, 16 << 10, 32 << 10, 64 << 10];
+/// The most that a page and its overflow pages may hold. They are read into memory at once.
+const PAGE_BYTES_MAX: u64 = 256 << 20;
 
 /// An open file.
 pub struct Bbolt {
@@ -89,6 +92,13 @@ impl Bbolt {
         });
         let (_, page_bytes, pages, root) =
             found.max().ok_or_else(|| damaged("neither description of the whole is good"))?;
+        // Every later bound relies on the page count.
+        let length = file.metadata().map_err(|e| e.to_string())?.len();
+        if pages > length / page_bytes {
+            return Err(damaged(&format!(
+                "it declares {pages} pages of {page_bytes} bytes, but the file has {length} bytes"
+            )));
+        }
         Ok(Bbolt { file, page_bytes, pages, root })
     }
 
@@ -96,6 +106,10 @@ impl Bbolt {
         let read = |count: u64| {
             if id.checked_add(count).is_none_or(|end| end > self.pages) {
                 return Err(damaged("it names a page beyond its end"));
+            }
+            if count * self.page_bytes > PAGE_BYTES_MAX {
+                let most = PAGE_BYTES_MAX >> 20;
+                return Err(format!("a page of the database declares more than {most} MiB"));
             }
             let mut bytes = vec![0; (count * self.page_bytes) as usize];
             let read = self.file.read_exact_at(&mut bytes, id * self.page_bytes);
@@ -134,13 +148,14 @@ impl Bbolt {
             Bucket::Inline(page) => return entries(page, &mut take).map(drop),
             Bucket::Tree(root) => vec![*root],
         };
-        let mut seen = 0;
+        let mut seen = HashSet::new();
         while let Some(id) = left.pop() {
-            seen += 1;
-            if seen > self.pages {
-                return Err(damaged("a tree leads back into itself"));
+            let page = self.page(id)?;
+            let end = id + page.len() as u64 / self.page_bytes;
+            if !(id..end).all(|part| seen.insert(part)) {
+                return Err(damaged("a tree uses a page twice"));
             }
-            let below = entries(&self.page(id)?, &mut take)?;
+            let below = entries(&page, &mut take)?;
             left.extend(below.into_iter().rev());
         }
         Ok(())
@@ -150,6 +165,8 @@ impl Bbolt {
 /// Hands on the pairs of a leaf; gives the pages below a branch.
 fn entries(page: &[u8], take: &mut impl FnMut(&[u8], &[u8]) -> Outcome) -> Outcome<Vec<u64>> {
     let (kind, count) = (u16_at(page, 8)?, usize::from(u16_at(page, 10)?));
+    let room = page.len().checked_sub(HEAD + count * ENTRY);
+    let mut room = room.ok_or_else(|| damaged("a page declares more entries than it holds"))?;
     let mut below = Vec::new();
     for entry in (0..count).map(|n| HEAD + n * ENTRY) {
         match kind {
@@ -160,10 +177,70 @@ fn entries(page: &[u8], take: &mut impl FnMut(&[u8], &[u8]) -> Outcome) -> Outco
                 let (from, key, value) = (entry + at?, key?, value?);
                 let both = page.get(from..from + key + value);
                 let both = both.ok_or_else(|| damaged("a pair lies beyond its page"))?;
+                room = room.checked_sub(both.len()).ok_or_else(|| damaged("pairs overlap"))?;
                 take(&both[..key], &both[key..])?;
             }
             _ => return Err(damaged("a tree has a page of another kind")),
         }
     }
     Ok(below)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PAGE: usize = 4 << 10;
+
+    fn page(id: u64, kind: u16, count: u16, overflow: u32, body: &[u8]) -> Vec<u8> {
+        let mut page = id.to_le_bytes().to_vec();
+        page.extend(kind.to_le_bytes());
+        page.extend(count.to_le_bytes());
+        page.extend(overflow.to_le_bytes());
+        page.extend(body);
+        page.resize(PAGE, 0);
+        page
+    }
+
+    /// Counts the pairs in a file of `length` pages that declares `pages`. `tree` begins at page 1.
+    fn count(pages: u64, length: u64, tree: &[u8]) -> Outcome<usize> {
+        let mut meta = [MAGIC, VERSION, PAGE as u32, 0].map(u32::to_le_bytes).concat();
+        meta.extend([1, 0, 0, pages, 0].map(u64::to_le_bytes).concat());
+        let checksum = hash(&meta);
+        meta.extend(checksum.to_le_bytes());
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(file.path(), [&page(0, 4, 0, 0, &meta)[..], tree].concat())
+            .expect("written");
+        file.as_file().set_len(length * PAGE as u64).expect("resized");
+        let mut pairs = 0;
+        Bbolt::open(file.path())?.each(&Bucket::Tree(1), |_, _| {
+            pairs += 1;
+            Ok(())
+        })?;
+        Ok(pairs)
+    }
+
+    #[test]
+    fn declared_sizes_are_checked_before_they_are_used() {
+        let refused = |pages: u64, length: u64, tree: &[u8], words: &str| {
+            let why = count(pages, length, tree).expect_err(words);
+            assert!(why.contains(words), "{why}");
+        };
+        let pair = [0, 32, 1, 3_000].map(u32::to_le_bytes).concat();
+        let branch = |children: [u64; 2]| {
+            page(1, BRANCH, 2, 0, &[0, children[0], 0, children[1]].map(u64::to_le_bytes).concat())
+        };
+        assert_eq!(count(2, 2, &page(1, LEAF, 1, 0, &pair)), Ok(1));
+
+        let endless = page(1, LEAF, 1, u32::MAX, &pair);
+        refused(u64::MAX, 2, &endless, "but the file has");
+        refused(3, 2, &endless, "but the file has");
+        refused(2, 2, &endless, "beyond its end");
+        refused(70_000, 70_000, &page(1, LEAF, 1, 66_000, &pair), "more than 256 MiB");
+        refused(2, 2, &page(1, LEAF, u16::MAX, 0, &pair), "more entries");
+        refused(2, 2, &page(1, LEAF, 2, 0, &pair.repeat(2)), "overlap");
+        refused(2, 2, &branch([1, 1]), "twice");
+        let shared = [branch([2, 3]), page(2, LEAF, 0, 1, &[]), page(3, LEAF, 0, 0, &[])];
+        refused(4, 4, &shared.concat(), "twice");
+    }
 }
