@@ -3,6 +3,7 @@
 use crate::access::from;
 use crate::metrics::CallMetrics;
 use crate::watch::hub::{Hub, Queue};
+use crate::watch::leader::LeaderMonitor;
 use crate::{convert, error};
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -38,6 +39,8 @@ pub struct EtcdConfig {
     pub quota_bytes: u64,
     /// Requests that take so long are told of as slow, ms; 0: none is.
     pub slow_ms: u64,
+    /// The election timeout, ms. Streams that require a leader outlast several.
+    pub election_ms: u64,
     /// How its users log in.
     pub login: LoginConfig,
 }
@@ -51,6 +54,7 @@ impl Default for EtcdConfig {
             watch_buffer_bytes: 1 << 20,
             quota_bytes: 2 << 30,
             slow_ms: 100,
+            election_ms: 1_000,
             login: LoginConfig::default(),
         }
     }
@@ -68,6 +72,7 @@ struct Inner {
     _tasks: JoinSet<()>,
     config: EtcdConfig,
     hub: Arc<Hub>,
+    leader_monitor: Arc<LeaderMonitor>,
     /// Events in the queues of all streams.
     pending: Arc<Gauge>,
     metrics: CallMetrics,
@@ -89,6 +94,8 @@ impl Etcd {
         let hub = Hub::new(keyspace.handle().clone());
         let mut tasks = JoinSet::new();
         tasks.spawn(hub.clone().run());
+        let leader_monitor = Arc::new(LeaderMonitor::new(config.election_ms));
+        tasks.spawn(leader_monitor.clone().run(keyspace.handle().clone()));
         let metrics = CallMetrics::new(config.slow_ms);
         Etcd(Arc::new(Inner {
             keyspace,
@@ -96,6 +103,7 @@ impl Etcd {
             _tasks: tasks,
             config,
             hub,
+            leader_monitor,
             pending: Arc::default(),
             metrics,
             login,
@@ -142,6 +150,10 @@ impl Etcd {
 
     pub(crate) fn hub(&self) -> &Arc<Hub> {
         &self.0.hub
+    }
+
+    pub(crate) fn leader_monitor(&self) -> &LeaderMonitor {
+        &self.0.leader_monitor
     }
 
     /// The queue of a new stream of watches.

@@ -215,7 +215,7 @@ async fn call(
 ) -> Result<Response<Body>, Status> {
     site.check_learner(grpc)?;
     let wants_leader = wants_leader(headers);
-    if wants_leader && site.door.handle().leader().is_none() {
+    if wants_leader && site.door.lacks_leader_for(grpc) {
         return Err(crate::error::no_leader());
     }
     let json = whole(body, most).await.map_err(|why| match why {

@@ -52,7 +52,7 @@ impl Lease for Etcd {
             let door = door.clone();
             async move {
                 let id = message?.id;
-                if wants_leader && door.handle().leader().is_none() {
+                if wants_leader && door.has_lost_leader() {
                     return Err(error::no_leader());
                 }
                 // Taken before the renewal, so that it never claims more than was seen.

@@ -103,7 +103,7 @@ impl Site {
         let path = request.uri().path().to_owned();
         if is_grpc(request.headers()) {
             let started = self.door.call_metrics().start(&path).traced(request.headers());
-            if grpc::wants_leader(request.headers()) && self.door.handle().leader().is_none() {
+            if grpc::wants_leader(request.headers()) && self.door.lacks_leader_for(&path) {
                 started.handled(Code::Unavailable);
                 return grpc::refused(&error::no_leader());
             }

@@ -487,6 +487,7 @@ impl Settings {
             progress_ms: self.watch_progress_ms,
             quota_bytes: self.quota_bytes,
             slow_ms: self.slow_request_ms,
+            election_ms: self.election_ms,
             login: LoginConfig {
                 bcrypt_cost: self.bcrypt_cost,
                 attempts: self.password_attempts,

@@ -10,4 +10,5 @@
 //! - A progress note at a revision follows every event at or below it.
 
 pub(crate) mod hub;
+pub(crate) mod leader;
 pub(crate) mod stream;

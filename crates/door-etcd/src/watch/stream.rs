@@ -100,7 +100,7 @@ impl WatchStream {
                 () = std::future::ready(()), if behind => self.catch_up().await?,
                 _ = progress.tick() => self.tell_progress(progress_every).await?,
                 _ = leader.tick(), if self.wants_leader => {
-                    if self.door.handle().leader().is_none() {
+                    if self.door.has_lost_leader() {
                         let _ = self.out.send(Err(error::no_leader())).await;
                         return Err(Gone);
                     }

@@ -12,3 +12,4 @@ mod leases;
 mod maintenance;
 mod members;
 mod ranges;
+mod require_leader;
