@@ -9,7 +9,7 @@ use crate::metrics::{Counted, Started};
 use crate::watch::stream::WatchStream;
 use crate::{error, gateway, pages, services};
 use bytes::BytesMut;
-use http::{HeaderValue, Response};
+use http::{HeaderValue, Response, StatusCode};
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_http::{Answer, Api, Body, Caller, Refusal, Request, Sources, is_grpc, respond};
 use synod_mvcc::FIRST_CELL;
@@ -26,6 +26,8 @@ const WATCH_REQUESTS: usize = 16;
 const WATCH_ANSWERS: usize = 64;
 /// Largest request of a stream of renewals.
 const RENEWAL_BYTES: usize = 1 << 10;
+/// etcd's v2 API, whose clients take 404 for a key that does not exist.
+const V2_PATHS: [&str; 5] = ["/v2/keys", "/v2/members", "/v2/machines", "/v2/stats", "/v2/auth"];
 
 /// What answers etcd's calls, Synod's own and the pages about a node.
 /// `sources`: what the metrics page has of other APIs.
@@ -121,6 +123,10 @@ impl Site {
     async fn answer_http(mut self, request: Request, path: String) -> Response<Body> {
         if gateway::is_mine(&path) {
             return gateway::answer(&mut self, request).await;
+        }
+        if V2_PATHS.iter().any(|prefix| path.starts_with(prefix)) {
+            let why = Status::unimplemented("etcd's v2 API is not built: use v3");
+            return gateway::failure(&why, Some(StatusCode::NOT_IMPLEMENTED));
         }
         let page = self.door.page(&request, &self.sources).await;
         let (code, kind, text) = page.unwrap_or_else(|| pages::not_found(&path));

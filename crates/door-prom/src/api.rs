@@ -408,7 +408,26 @@ fn check_range(start: i64, end: i64, step: i64) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Paths that Prometheus has and Synod does not.
+const NOT_BUILT: [&str; 10] = [
+    "/-/quit",
+    "/api/v1/admin/tsdb/clean_tombstones",
+    "/api/v1/admin/tsdb/delete_series",
+    "/api/v1/admin/tsdb/snapshot",
+    "/api/v1/features",
+    "/api/v1/notifications",
+    "/api/v1/notifications/live",
+    "/api/v1/status/tsdb/blocks",
+    "/api/v1/status/walreplay",
+    "/api/v1/targets/relabel_steps",
+];
+
+/// 501 for a path that Prometheus has; otherwise 404, as there.
 fn not_found(path: &str) -> Failure {
+    if NOT_BUILT.contains(&path) {
+        let why = format!("this part of Prometheus's API is not built: {path}");
+        return Failure { status: StatusCode::NOT_IMPLEMENTED, kind: "not_implemented", why };
+    }
     Failure {
         status: StatusCode::NOT_FOUND,
         kind: "not_found",

@@ -82,11 +82,45 @@ pub(crate) fn go_duration(text: &str) -> Option<Duration> {
     Some(all)
 }
 
+/// The reading endpoints that are built. A service's name is still percent-encoded.
+#[derive(Clone, Copy)]
+enum Route<'a> {
+    Agent,
+    Datacenters,
+    Leader,
+    Services,
+    Catalog(&'a str),
+    Health(&'a str),
+    Targets(Option<&'a str>),
+}
+
+impl<'a> Route<'a> {
+    fn of(path: &'a str) -> Option<Route<'a>> {
+        Some(match path.trim_end_matches('/').rsplit_once('/')? {
+            ("/v1/agent", "self") => Route::Agent,
+            ("/v1/catalog", "datacenters") => Route::Datacenters,
+            ("/v1/status", "leader") => Route::Leader,
+            ("/v1/catalog", "services") => Route::Services,
+            ("/v1/catalog/service", name) => Route::Catalog(name),
+            ("/v1/health/service", name) => Route::Health(name),
+            ("", "sd") => Route::Targets(None),
+            ("/sd", name) => Route::Targets(Some(name)),
+            _ => return None,
+        })
+    }
+}
+
+/// Never 404, which Consul's clients take for a key, session or service that does not exist.
+pub(crate) fn not_built() -> Response<Full<Bytes>> {
+    words(StatusCode::NOT_IMPLEMENTED, "this part of Consul's API is not built")
+}
+
 /// Answers a question.
 pub(crate) async fn answer(
     directory: &Directory,
     request: &Request<Incoming>,
 ) -> Response<Full<Bytes>> {
+    let Some(route) = Route::of(request.uri().path()) else { return not_built() };
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return words(
             StatusCode::METHOD_NOT_ALLOWED,
@@ -111,40 +145,23 @@ pub(crate) async fn answer(
     }
     wait(directory, &asked).await;
     let index = directory.index();
-    let path = request.uri().path().trim_end_matches('/');
-    let name = path.rsplit('/').next().unwrap_or_default();
-    let name = percent_encoding::percent_decode_str(name).decode_utf8_lossy();
-    let below = |prefix: &str| path.strip_prefix(prefix).is_some_and(|rest| !rest.contains('/'));
-    let told = match path {
-        "/v1/agent/self" => {
-            json!({"Config": {"Datacenter": place, "NodeName": AGENT, "Server": true}})
-        }
-        "/v1/catalog/datacenters" => json!([place]),
-        "/v1/status/leader" => json!(AGENT),
+    let decoded =
+        |name: &str| percent_encoding::percent_decode_str(name).decode_utf8_lossy().into_owned();
+    let instances = |name: &str| chosen(directory, &decoded(name), &asked);
+    let told: Value = match route {
+        Route::Agent => json!({"Config": {"Datacenter": place, "NodeName": AGENT, "Server": true}}),
+        Route::Datacenters => json!([place]),
+        Route::Leader => json!(AGENT),
         _ if !directory.is_known() => {
             return words(StatusCode::SERVICE_UNAVAILABLE, "the services are not known yet");
         }
-        "/v1/catalog/services" if asked.node_meta => json!({}),
-        "/v1/catalog/services" => catalog(directory),
-        "/sd" => targets(directory, None),
-        _ if below("/sd/") => targets(directory, Some(&name)),
-        _ if below("/v1/catalog/service/") => {
-            json!(
-                chosen(directory, &name, &asked)
-                    .iter()
-                    .map(|l| in_catalog(l, place, index))
-                    .collect::<Vec<_>>()
-            )
+        Route::Services if asked.node_meta => json!({}),
+        Route::Services => catalog(directory),
+        Route::Targets(name) => targets(directory, name.map(decoded).as_deref()),
+        Route::Catalog(name) => {
+            instances(name).iter().map(|l| in_catalog(l, place, index)).collect()
         }
-        _ if below("/v1/health/service/") => {
-            json!(
-                chosen(directory, &name, &asked)
-                    .iter()
-                    .map(|l| in_health(l, place, index))
-                    .collect::<Vec<_>>()
-            )
-        }
-        _ => return words(StatusCode::NOT_FOUND, "this part of Consul's API is not built"),
+        Route::Health(name) => instances(name).iter().map(|l| in_health(l, place, index)).collect(),
     };
     let mut response = Response::new(Full::new(Bytes::from(told.to_string())));
     let headers = response.headers_mut();

@@ -1,6 +1,6 @@
 //! Services that programs register by Consul's API, as they do at the agent on their machine.
 
-use crate::discovery::{go_duration, words};
+use crate::discovery::{go_duration, not_built, words};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Bytes, Incoming};
@@ -71,6 +71,8 @@ pub type Reported = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
 pub trait Registrar: Send + Sync {
     /// From now on there is this instance, instead of one with the same id.
     fn register(&self, one: Registration) -> Result<(), String>;
+    /// Resolves when the cluster lists the instance; fails if it refuses, or takes too long.
+    fn confirm(self: Arc<Self>, one: Registration) -> Reported;
     /// It is gone; whether it was there.
     fn deregister(&self, id: &str) -> Result<bool, String>;
     /// It says itself how it is. Words of a healthy one are a warning.
@@ -81,8 +83,12 @@ pub trait Registrar: Send + Sync {
 
 /// Whether a request is for the agent that registers.
 pub(crate) fn is_mine<T>(request: &Request<T>) -> bool {
-    let path = request.uri().path();
-    path.starts_with(AGENT) && (request.method() == Method::PUT || path == "/v1/agent/services")
+    let Some(path) = request.uri().path().strip_prefix(AGENT) else { return false };
+    let path = path.trim_end_matches('/');
+    let by_id =
+        ["service/deregister/", "check/pass/", "check/warn/", "check/fail/", "check/update/"];
+    let writes = path == "service/register" || by_id.iter().any(|prefix| path.starts_with(prefix));
+    path == "services" || (writes && request.method() == Method::PUT)
 }
 
 fn done() -> Response<Full<Bytes>> {
@@ -108,12 +114,16 @@ pub(crate) async fn answer(
         Some(percent_encoding::percent_decode_str(id).decode_utf8_lossy().into_owned())
     };
     if path == "services" {
+        let mut query = form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes());
+        if query.any(|(name, value)| name == "filter" && !value.is_empty()) {
+            return words(StatusCode::NOT_IMPLEMENTED, "filter expressions are not built");
+        }
         return listed(&registrar.all());
     }
     if path == "service/register" {
         let read = serde_json::from_slice(&body).map_err(|e| format!("this is no JSON: {e}"));
         return match read.and_then(|said: Value| read_one(&said)) {
-            Ok(one) => register(&**registrar, one).await,
+            Ok(one) => register(registrar, one).await,
             Err(why) => words(StatusCode::BAD_REQUEST, &why),
         };
     }
@@ -144,7 +154,7 @@ pub(crate) async fn answer(
     let (check, report) = match by_path.or_else(by_body) {
         Some((check, Ok(report))) => (check, report),
         Some((_, Err(why))) => return words(StatusCode::BAD_REQUEST, &why),
-        None => return words(StatusCode::NOT_FOUND, "this part of Consul's API is not built"),
+        None => return not_built(),
     };
     let found = registrar.all().into_iter().find(|one| one.check_ids.contains(&check));
     let Some(one) = found else {
@@ -166,12 +176,15 @@ fn report(status: &str, why: String) -> Result<Report, String> {
     }
 }
 
-async fn register(registrar: &dyn Registrar, one: Registration) -> Response<Full<Bytes>> {
+async fn register(registrar: &Arc<dyn Registrar>, one: Registration) -> Response<Full<Bytes>> {
     // Who registers again, to be sure, keeps the status that it has.
     let first = report(&one.begins, "it has begun so".into()).ok();
     let first = first.filter(|first| first.healthy && !registrar.all().contains(&one));
     if let Err(why) = registrar.register(one.clone()) {
         return words(StatusCode::BAD_REQUEST, &why);
+    }
+    if let Err(why) = registrar.clone().confirm(one.clone()).await {
+        return words(StatusCode::INTERNAL_SERVER_ERROR, &why);
     }
     let Some(first) = first else { return done() };
     match registrar.report(&one, first).await {

@@ -4,7 +4,7 @@
 use crate::Outcome;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use synod_agent::check::{Check, CheckFlags, Rules};
@@ -24,16 +24,24 @@ const SWEEP_EVERY: Duration = Duration::from_secs(5);
 /// A report that is not taken is made again so often, after so long.
 const REPORTS: usize = 10;
 const REPORT_AGAIN: Duration = Duration::from_millis(200);
+/// How long a registration waits for the cluster. An earlier session of the instance may have to
+/// expire first.
+const CONFIRM_WITHIN: Duration = TTL.saturating_mul(2);
+const CONFIRM_EVERY: Duration = Duration::from_millis(100);
 /// Registrations of one proxy.
 const MAX: usize = 1_000;
 
 struct Kept {
     one: Registration,
+    refusal: Refusal,
     /// Its agent ends when this is dropped.
     _stop: watch::Sender<bool>,
 }
 
-type Begin = (Plan, watch::Receiver<bool>);
+/// Why an agent gave up, once it has.
+type Refusal = Arc<OnceLock<String>>;
+
+type Begin = (Plan, watch::Receiver<bool>, Refusal);
 
 /// See the file's header.
 pub struct Registered {
@@ -133,7 +141,7 @@ impl Registered {
         let mut state = self.lock();
         match state.all.get(&one.id) {
             // Programs register again and again, to be sure.
-            Some(known) if known.one == one => return Ok(()),
+            Some(known) if known.one == one && known.refusal.get().is_none() => return Ok(()),
             None if state.all.len() == MAX => {
                 return Err(format!("a proxy registers at most {MAX} instances"));
             }
@@ -169,9 +177,32 @@ impl Registered {
         let agents = state.agents.clone().ok_or("the proxy is stopping")?;
         let place = agents.try_reserve().map_err(|e| format!("nothing more can begin now: {e}"))?;
         state.all.remove(&one.id);
-        place.send((plan, stopped));
-        state.all.insert(one.id.clone(), Kept { one, _stop: stop });
+        let refusal = Refusal::default();
+        place.send((plan, stopped, refusal.clone()));
+        state.all.insert(one.id.clone(), Kept { one, refusal, _stop: stop });
         Ok(())
+    }
+
+    /// Waits until the cluster lists the instance. One that it refuses is forgotten.
+    async fn until_listed(&self, one: &Registration) -> Outcome {
+        let name = self.instance(&one.id);
+        loop {
+            let kept = self.lock().all.get(&one.id).map(|kept| kept.refusal.get().cloned());
+            if let Some(why) = kept.ok_or("it was deregistered meanwhile")? {
+                self.deregister(&one.id)?;
+                return Err(format!("the cluster refuses it: {why}"));
+            }
+            let listed = self.client.instances(Some(&one.service)).await.unwrap_or_default();
+            let mut records = listed.into_iter().filter(|i| i.instance == name).map(|i| i.record);
+            if records.any(|record| {
+                record.address == one.address
+                    && record.tags == one.tags
+                    && record.version == one.version
+            }) {
+                return Ok(());
+            }
+            tokio::time::sleep(CONFIRM_EVERY).await;
+        }
     }
 
     /// All instances go, and come back with the next start.
@@ -229,6 +260,19 @@ impl Registrar for Registered {
         })
     }
 
+    fn confirm(self: Arc<Self>, one: Registration) -> Reported {
+        Box::pin(async move {
+            let listed = tokio::time::timeout(CONFIRM_WITHIN, self.until_listed(&one)).await;
+            listed.unwrap_or_else(|_| {
+                Err(format!(
+                    "the cluster has not accepted it within {} s; the proxy keeps trying, and its \
+                     log says why",
+                    CONFIRM_WITHIN.as_secs()
+                ))
+            })
+        })
+    }
+
     fn deregister(&self, id: &str) -> Result<bool, String> {
         // Else it would come back with the next start.
         remove(&report_file(&self.dir, id)).and_then(|()| remove(&file(&self.dir, id)))?;
@@ -275,11 +319,12 @@ fn run_agents(mut begin: mpsc::Receiver<Begin>, endpoints: Vec<String>) {
             Ok(client) => client,
             Err(e) => return tracing::error!(error = e, "nothing can be registered"),
         };
-        while let Some((plan, stopped)) = begin.recv().await {
+        while let Some((plan, stopped, refusal)) = begin.recv().await {
             let (client, name) = (client.clone(), format!("{}/{}", plan.service, plan.instance));
             tokio::task::spawn_local(async move {
                 if let Err(e) = run_until(client, plan, stopped).await {
                     tracing::warn!(target: "synod::proxy", instance = name, error = e, "an instance is not registered");
+                    refusal.get_or_init(|| e);
                 }
             });
         }

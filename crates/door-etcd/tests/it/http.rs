@@ -50,6 +50,7 @@ async fn pages_for_probes() {
     }
     assert_eq!(node.http("GET", "/livez/linearizable_read", "").await.0, 404);
     assert_eq!(node.http("POST", "/health", "").await.0, 405);
+    assert_eq!(node.http("GET", "/v2/keys/a", "").await.0, 501);
     let (status, text) = node.http("GET", "/nowhere", "").await;
     assert!(status == 404 && text.contains("/nowhere"), "{text}");
 }

@@ -163,7 +163,8 @@ async fn errors_say_what_where_and_why() {
         ("/api/v1/series", 400, "bad_data", "match[]"),
         ("/api/v1/nowhere", 404, "not_found", "/api/v1/nowhere"),
         ("/api/v1/parse_query?query=sum(", 400, "bad_data", "\"query\": 1:5: parse error"),
-        ("/api/v1/status/walreplay", 404, "not_found", "no such path"),
+        ("/api/v1/status/walreplay", 501, "not_implemented", "not built"),
+        ("/api/v1/admin/tsdb/delete_series", 501, "not_implemented", "not built"),
     ] {
         let (got, value) = door.get(path).await;
         let why = value["error"].as_str().unwrap_or_default();

@@ -106,7 +106,7 @@ async fn what_is_no_request_of_the_api_is_told() {
         assert_eq!(answer.status(), StatusCode::METHOD_NOT_ALLOWED, "{path}");
         assert_eq!(answer.headers()["allow"], allow, "{path}");
     }
-    for path in ["/api/v1/nothing", "/api/v1/label/a/b/values", "/-/quit"] {
+    for path in ["/api/v1/nothing", "/api/v1/label/a/b/values", "/-/nothing"] {
         let answer = door.send(Method::PATCH, path, &[], Bytes::new()).await;
         assert_eq!(answer.status(), StatusCode::NOT_FOUND, "{path}");
     }

@@ -70,7 +70,6 @@ async fn consuls_clients_and_prometheus_find_instances_and_hear_of_changes() {
     assert_eq!(ports(&ask("/v1/catalog/service/db").await.1, "/ServicePort"), [active, passive]);
     assert_eq!(ask("/sd/web").await.1[0]["targets"][0], a.address.to_string());
     assert_eq!(ask("/sd").await.1.as_array().map(Vec::len), Some(3));
-    assert_eq!(ask("/v1/kv/x").await.0, 404);
     assert_eq!(ask("/v1/health/service/db?index=x").await.0, 400);
 
     // News are waited for.
@@ -86,6 +85,30 @@ async fn consuls_clients_and_prometheus_find_instances_and_hear_of_changes() {
     assert_eq!((status, &*body), (200, "{\"web\":[]}"));
     let path = format!("/v1/catalog/services?index={index}&wait=20s");
     assert_eq!(ask(&path).await.0, 200, "the news are there");
+}
+
+#[tokio::test]
+async fn what_is_not_built_is_never_an_empty_result() {
+    let directory = Directory::new(Settings::default());
+    let pages = Pages::start("127.0.0.1:0", directory.clone()).await.expect("a port");
+    for _ in ["before the services are known", "afterwards"] {
+        for call in [
+            "GET /v1/kv/a",
+            "GET /v1/kv/a?index=1&wait=10m",
+            "PUT /v1/kv/a",
+            "DELETE /v1/kv/a",
+            "GET /v1/session/info/1",
+            "PUT /v1/catalog/register",
+            "GET /v1/agent/service/web",
+            "PUT /v1/agent/check/register",
+            "GET /v1/health/service/web?filter=x",
+        ] {
+            let request = format!("{call} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
+            let (status, why) = split(&crate::web::wire(pages.address(), &request).await);
+            assert!(status == 501 && why.contains("not built"), "{call}: {status} {why}");
+        }
+        directory.set(Vec::new());
+    }
 }
 
 #[tokio::test]

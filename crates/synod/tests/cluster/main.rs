@@ -6,6 +6,7 @@ mod cells;
 mod clients;
 mod commands;
 mod common;
+mod consul_register;
 mod containers;
 mod copies;
 mod crashes;
