@@ -66,6 +66,9 @@ enum What {
         /// NAME:PASSWORD of somebody whom ACLs let read and change nodes; may be repeated
         #[arg(long)]
         auth: Vec<String>,
+        /// Replace an id in ACLs, as in `sasl:kafka digest:kafka:HASH`; `sasl:*` matches all; may be repeated
+        #[arg(long, num_args = 2, value_names = ["FROM", "TO"])]
+        map_acl: Vec<String>,
     },
     /// Make a data directory of a new cluster from a file
     Restore(RestoreArgs),
@@ -144,13 +147,15 @@ pub fn run(args: SnapshotArgs) -> Outcome {
             status(&read(&file, |_| Ok(())).map_err(|why| named(&file, &why))?, output);
             Ok(())
         }
-        What::Zookeeper { server, file, auth } => from_zookeeper(&server, &file, &auth),
+        What::Zookeeper { server, file, auth, map_acl } => {
+            from_zookeeper(&server, &file, &auth, &map_acl)
+        }
         What::Restore(args) => restore(&args),
     }
 }
 
-fn from_zookeeper(server: &str, path: &Path, auth: &[String]) -> Outcome {
-    let tree = crate::zookeeper::read(server, auth)?;
+fn from_zookeeper(server: &str, path: &Path, auth: &[String], map_acl: &[String]) -> Outcome {
+    let tree = crate::zookeeper::read(server, auth, map_acl)?;
     let part = Part::beside(path)?;
     let io = |e: std::io::Error| format!("{}: {e}", path.display());
     let mut file = BufWriter::new(File::options().write(true).open(&part.0).map_err(io)?);

@@ -1,18 +1,22 @@
 //! The tree of a running ZooKeeper, read as its clients read it, as records of Synod's: data, ACLs and
 //! all numbers. Ephemeral nodes stay with their sessions.
 
+mod unwritable;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use std::collections::{HashMap, VecDeque};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
+use synod_agent::note;
 use synod_agent::progress::Progress;
 use synod_door_zookeeper::jute::{Malformed, Put, Reader};
 use synod_mvcc::{
     Acl, AclEntry, AuthId, Import, MemStore, Published, State, StateLimits, Store, Users,
     ZnodeStat, join_path, perms, split_path, znode_pairs,
 };
+use unwritable::AclMap;
 
 type Outcome<T = ()> = Result<T, String>;
 
@@ -229,8 +233,10 @@ pub struct Tree {
     pub left_out: usize,
 }
 
-/// Reads the tree of the ZooKeeper that listens there; `auth` are names with passwords.
-pub fn read(address: &str, auth: &[String]) -> Outcome<Tree> {
+/// Reads the tree of the ZooKeeper that listens there; `auth` are names with passwords, and
+/// `map_acl` the values of `--map-acl`. Warns of each node that clients could not write at Synod.
+pub fn read(address: &str, auth: &[String], map_acl: &[String]) -> Outcome<Tree> {
+    let acl_map = AclMap::parse(map_acl)?;
     let mut source = Source::open(address, auth)?;
     let mut all = source.tree()?;
     source.look_again(&all)?;
@@ -258,6 +264,10 @@ pub fn read(address: &str, auth: &[String]) -> Outcome<Tree> {
         stat.children -= gone;
         stat.cversion = stat.cversion.wrapping_add(gone);
         let data = if path == CONFIG { Some(Bytes::new()) } else { data };
+        let acl = acl_map.apply(acl);
+        for warning in unwritable::warnings(&path, data.as_ref().map_or(0, Bytes::len), &acl) {
+            note(&format!("warning: {warning}"));
+        }
         for pair in znode_pairs(&path, data, &stat, acl) {
             let sub = written.entry(pair.mod_revision).or_default();
             kept.stage_put(import.pair(pair, *sub)).map_err(store)?;

@@ -1,0 +1,136 @@
+//! Finds the znodes that clients could not write after a move, and maps ACLs so that they can.
+
+use bytes::Bytes;
+use synod_door_zookeeper::Limits;
+use synod_mvcc::{Acl, AclEntry, AuthId, is_network, perms};
+
+/// Bytes of a `setData` request besides path and data: id, type, two lengths and the version.
+const SET_DATA_OVERHEAD: usize = 20;
+
+/// Replacements for the ids in ACLs. The first that matches counts.
+pub struct AclMap(Vec<(AuthId, AuthId)>);
+
+impl AclMap {
+    /// Parses the values of `--map-acl`: pairs of `SCHEME:ID`.
+    pub fn parse(values: &[String]) -> Result<AclMap, String> {
+        let mut rules = Vec::new();
+        for pair in values.chunks(2) {
+            let [from, to] = pair else { return Err("--map-acl takes FROM and TO".into()) };
+            let rule = (parse_id(from)?, parse_id(to)?);
+            if !is_supported(&rule.1) {
+                return Err(format!(
+                    "--map-acl: {to:?} is none of digest:NAME:HASH, ip:ADDRESS[/BITS] and \
+                     world:anyone"
+                ));
+            }
+            rules.push(rule);
+        }
+        Ok(AclMap(rules))
+    }
+
+    /// The ACL with its ids replaced. Permissions stay as they are.
+    pub fn apply(&self, acl: Acl) -> Acl {
+        let mut entries = Vec::new();
+        for mut entry in acl.0 {
+            let rule = self.0.iter().find(|(from, _)| {
+                from.scheme == entry.to.scheme && (from.id == "*" || from.id == entry.to.id)
+            });
+            if let Some((_, to)) = rule {
+                entry.to = to.clone();
+            }
+            if !entries.contains(&entry) {
+                entries.push(entry);
+            }
+        }
+        let is_open = entries == [AclEntry { perms: perms::ALL, to: AuthId::ANYONE }];
+        if is_open { Acl::default() } else { Acl(entries) }
+    }
+}
+
+fn parse_id(text: &str) -> Result<AuthId, String> {
+    let parts = text.split_once(':');
+    let (scheme, id) = parts.ok_or_else(|| format!("--map-acl: {text:?} is not SCHEME:ID"))?;
+    Ok(AuthId { scheme: Bytes::from(scheme.to_owned()), id: Bytes::from(id.to_owned()) })
+}
+
+/// Whether a client of Synod can have this id.
+fn is_supported(to: &AuthId) -> bool {
+    match &to.scheme[..] {
+        b"digest" => to.id.splitn(2, |byte| *byte == b':').nth(1).is_some_and(|h| !h.is_empty()),
+        b"ip" => is_network(&to.id),
+        _ => *to == AuthId::ANYONE,
+    }
+}
+
+/// One line for each reason why a client that writes this znode at ZooKeeper could not at Synod.
+pub fn warnings(path: &[u8], data_bytes: usize, acl: &Acl) -> Vec<String> {
+    let shown = String::from_utf8_lossy(path);
+    let for_all = acl.0.iter().filter(|entry| entry.to == AuthId::ANYONE);
+    let for_all = for_all.fold(0, |all, entry| all | entry.perms);
+    let lost = acl.0.iter().filter(|entry| !is_supported(&entry.to) && entry.perms & !for_all != 0);
+    let describe = |entry: &AclEntry| {
+        let id = [&entry.to.scheme[..], &b":"[..], &entry.to.id[..]].concat();
+        let id = String::from_utf8_lossy(&id);
+        format!("{shown:?}: no client can use the rights of {id:?}: replace it with --map-acl")
+    };
+    let mut lines: Vec<String> = lost.map(describe).collect();
+    let most = Limits::default().message_bytes.saturating_sub(SET_DATA_OVERHEAD + path.len());
+    if data_bytes > most {
+        lines.push(format!(
+            "{shown:?}: it has {data_bytes} bytes, and a client can write at most {most}: split or \
+             shrink its data"
+        ));
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn acl(entries: &[(i32, &str)]) -> Acl {
+        let entries = entries.iter();
+        let entries = entries.map(|&(perms, id)| AclEntry { perms, to: parse_id(id).expect(id) });
+        Acl(entries.collect())
+    }
+
+    fn map(values: &str) -> Result<AclMap, String> {
+        AclMap::parse(&values.split(' ').map(str::to_owned).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn rights_that_no_client_can_use_are_named() {
+        let kafka = acl(&[(perms::ALL, "sasl:kafka"), (perms::READ, "world:anyone")]);
+        let lines = warnings(b"/brokers", 0, &kafka);
+        assert_eq!(lines.len(), 1);
+        assert!(lines[0].contains("/brokers") && lines[0].contains("sasl:kafka"), "{lines:?}");
+        assert_eq!(warnings(b"/a", 0, &acl(&[(perms::WRITE, "x509:CN=a")])).len(), 1);
+        for usable in [
+            Acl::default(),
+            acl(&[(perms::ALL, "digest:ann:hash="), (perms::READ, "ip:10.0.0.0/8")]),
+            acl(&[(perms::READ, "sasl:kafka"), (perms::READ, "world:anyone")]),
+        ] {
+            assert!(warnings(b"/a", 0, &usable).is_empty(), "{usable:?}");
+        }
+    }
+
+    #[test]
+    fn data_that_fits_no_request_is_named() {
+        let most = (1 << 20) - 22;
+        assert!(warnings(b"/a", most, &Acl::default()).is_empty());
+        assert!(warnings(b"/a", most + 1, &Acl::default())[0].contains("split or shrink"));
+    }
+
+    #[test]
+    fn ids_are_mapped_and_keep_their_permissions() {
+        let rules = map("sasl:kafka digest:kafka:hash= sasl:* ip:10.0.0.0/8").expect("valid");
+        let before = acl(&[(31, "sasl:kafka"), (1, "sasl:a"), (1, "sasl:b"), (2, "x509:kafka")]);
+        let after = acl(&[(31, "digest:kafka:hash="), (1, "ip:10.0.0.0/8"), (2, "x509:kafka")]);
+        assert_eq!(rules.apply(before), after);
+        let open = map("x509:CN=a world:anyone").expect("valid");
+        assert_eq!(open.apply(acl(&[(perms::ALL, "x509:CN=a")])), Acl::default());
+        for bad in ["sasl:a", "a world:anyone", "sasl:a sasl:b", "sasl:a digest:a", "sasl:a ip:x"] {
+            assert!(map(bad).is_err(), "{bad}");
+        }
+    }
+}
