@@ -193,12 +193,13 @@ impl Registered {
                 return Err(format!("the cluster refuses it: {why}"));
             }
             let listed = self.client.instances(Some(&one.service)).await.unwrap_or_default();
-            let mut records = listed.into_iter().filter(|i| i.instance == name).map(|i| i.record);
-            if records.any(|record| {
-                record.address == one.address
-                    && record.tags == one.tags
-                    && record.version == one.version
-            }) {
+            let is_listed = listed.iter().any(|found| {
+                found.instance == name
+                    && found.record.address == one.address
+                    && found.record.tags == one.tags
+                    && found.record.version == one.version
+            });
+            if is_listed {
                 return Ok(());
             }
             tokio::time::sleep(CONFIRM_EVERY).await;
