@@ -16,7 +16,7 @@ use std::future::pending;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_mvcc::{Acl, AuthId, NewZnode, ZnodeOp, perms};
+use synod_mvcc::{Acl, AuthId, NewZnode, ZnodeOp};
 use synod_net::Stream;
 use synod_services::access::Need;
 use synod_services::znode::{self, Session, Tree};
@@ -321,7 +321,7 @@ impl Connection<'_> {
     fn tell(&mut self, told: Told) -> io::Result<()> {
         match told {
             Told::News(news, revision, acl) => {
-                if acl.allows(&self.ids, perms::READ) {
+                if self.may_read(&news.path, &acl) {
                     answer::event(&mut self.wire.goes, &news, revision);
                 }
                 Ok(())

@@ -11,7 +11,7 @@ use hashbrown::HashMap;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use synod_host::Handle;
-use synod_mvcc::{Acl, Event, Revision, znode_session_of_key};
+use synod_mvcc::{Acl, Event, Revision, znode_key, znode_of_key, znode_session_of_key};
 use synod_services::znode::{Session, acl_then};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
@@ -47,12 +47,27 @@ pub struct Follow {
     watches_max: usize,
 }
 
+/// The position of each znode's last deletion among the events of one revision, by key.
+fn last_deletions(events: &[Event]) -> HashMap<Bytes, usize> {
+    let mut deletions = HashMap::new();
+    for (index, event) in events.iter().enumerate() {
+        if event.deleted && znode_of_key(&event.kv.key).is_some() {
+            deletions.insert(event.kv.key.clone(), index);
+        }
+    }
+    deletions
+}
+
 impl Table {
     fn tell(&mut self, member: &Handle, Revision { revision, events }: &Revision) -> u64 {
         let mut count = 0;
-        for event in events {
+        let deletions = last_deletions(events);
+        for (index, event) in events.iter().enumerate() {
             for (news, clients) in self.watches.tell(*revision, event) {
-                let had_acl = revision - i64::from(news.change == Change::Deleted);
+                // A multi may change a znode and then delete it, and its ACL with it.
+                let is_deleted = news.change != Change::Created
+                    && deletions.get(&znode_key(&news.path)).is_some_and(|last| *last >= index);
+                let had_acl = revision - i64::from(is_deleted);
                 let acl = acl_then(member, &news.path, had_acl).map(Arc::new);
                 for client in clients {
                     let Some((_, way)) = self.clients.get(&client) else { continue };

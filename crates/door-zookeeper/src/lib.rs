@@ -7,6 +7,7 @@
 //!
 //! **Invariants**
 //! - An answer that shows a revision is sent after all events up to that revision.
+//! - An event is sent only if the znode's ACL and the user's current roles allow reading it.
 //! - What is not built is refused by name, and the log says so once.
 //! - What one client can make the server hold is bounded ([`Limits`]).
 //!
@@ -21,6 +22,7 @@ pub mod jute;
 mod lists;
 mod metrics;
 mod reads;
+mod rights;
 mod server;
 mod troubles;
 mod watches;

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::io;
 use synod_mvcc::{ZnodeStat, perms};
 use synod_services::Kind;
-use synod_services::znode::{Node, Tree};
+use synod_services::znode::{self, Node, Tree};
 
 fn too_many(limit: usize) -> io::Error {
     tracing::warn!(limit, "a ZooKeeper client watches too many nodes: it is cut off");
@@ -111,7 +111,14 @@ impl Connection<'_> {
         let (mut names, mut below) = (BytesMut::new(), 0);
         match (&ask, &found) {
             (Ask::Children { .. }, Some(node)) => names = self.children(&tree, path, node).await?,
-            (Ask::CountBelow { .. }, _) => below = tree.count_below(path).await.map_err(failed)?,
+            (Ask::CountBelow { .. }, Some(_))
+                if !znode::may_read_below(&self.server.cell, path) =>
+            {
+                return self.bare(xid, code::NO_AUTH);
+            }
+            (Ask::CountBelow { .. }, Some(_)) => {
+                below = tree.count_below(path).await.map_err(failed)?
+            }
             _ => {}
         }
         self.catch_up(tree.revision()).await?;
@@ -196,8 +203,7 @@ impl Connection<'_> {
             let mut nodes = BTreeSet::new();
             for (path, was) in &left {
                 let Ok(node) = self.look(&tree, path, 0).await? else { continue };
-                let may_read =
-                    node.as_ref().is_none_or(|node| node.acl.allows(&self.ids, perms::READ));
+                let may_read = node.as_ref().is_none_or(|node| self.may_read(path, &node.acl));
                 match was.changed(node.map(|node| node.stat).as_ref(), watched.seen) {
                     Some(change) if may_read => missed.push(News { change, path: path.clone() }),
                     // Who may not read it hears nothing of it.

@@ -1,7 +1,7 @@
 //! The four letters that operators send in place of a first message.
 
 use crate::server::Inner;
-use synod_services::znode::Tree;
+use synod_services::znode::{self, Tree};
 
 /// The version whose protocol this is: clients look at it for what they may ask.
 pub const ZOOKEEPER_VERSION: &str = "3.9.6";
@@ -34,9 +34,13 @@ fn state(server: &Inner, version: &str) -> String {
         _ => "follower",
     };
     let tree = Tree::now(&server.cell);
-    let nodes = tree.count().unwrap_or_default();
+    let nodes = if znode::may_read_below(&server.cell, b"/") {
+        format!("Node count: {}\n", tree.count().unwrap_or_default())
+    } else {
+        String::new()
+    };
     format!(
-        "Zookeeper version: {version}\nConnections: {}\nZxid: {:#x}\nMode: {mode}\nNode count: {nodes}\n",
+        "Zookeeper version: {version}\nConnections: {}\nZxid: {:#x}\nMode: {mode}\n{nodes}",
         server.follow.counts().0,
         tree.revision(),
     )

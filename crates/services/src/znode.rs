@@ -6,6 +6,7 @@
 //! **Rights**: a path is read and written by whoever may do so with the key
 //! `synod/zookeeper/PATH`, which holds nothing.
 
+use crate::access::{Who, who};
 use crate::delegation::Needs;
 use crate::lease::{grant, patience, random_id, renew_together, revoke};
 use crate::{Error, Keyspace, Kind, Result, unix_ms};
@@ -13,6 +14,7 @@ use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use std::sync::Arc;
 use std::time::Duration;
+use synod_coord::prefix_range;
 use synod_coord::txn::{change_if, one, put, written_at};
 use synod_host::{Handle, HostView};
 use synod_mvcc::{
@@ -55,6 +57,35 @@ impl Session {
 
 fn to_use(path: &[u8], right: Right) -> (KeyRange, Right) {
     (one([RIGHTS.as_bytes(), path].concat()), right)
+}
+
+/// The keys that stand for all descendants of a znode.
+fn descendants(path: &[u8]) -> KeyRange {
+    let path = path.strip_suffix(b"/").unwrap_or(path);
+    prefix_range(&[RIGHTS.as_bytes(), path, b"/"].concat())
+}
+
+fn roles_allow(cell: &Keyspace, need: impl FnOnce() -> (KeyRange, Right)) -> bool {
+    let users = cell.users();
+    if !users.enabled {
+        return true;
+    }
+    let (range, right) = need();
+    match who() {
+        Who::Member => true,
+        Who::Nobody => false,
+        Who::User(name) => users.may(&name, &range, right),
+    }
+}
+
+/// Returns whether the caller's current roles grant this right on a znode.
+pub fn may(cell: &Keyspace, path: &[u8], right: Right) -> bool {
+    roles_allow(cell, || to_use(path, right))
+}
+
+/// Returns whether the caller's current roles let it read every descendant of a znode.
+pub fn may_read_below(cell: &Keyspace, path: &[u8]) -> bool {
+    roles_allow(cell, || (descendants(path), Right::Read))
 }
 
 /// What stands in a session's record: its time-out, and what its password is known by.
@@ -305,10 +336,11 @@ impl Tree {
         self.cell.delegate(vec![to_use(path, Right::Read)], 0, count).await
     }
 
-    /// The paths of a session's ephemeral nodes.
+    /// The paths of those ephemeral nodes of a session that the caller's roles let it read.
     pub fn ephemerals(&self, session: &Session) -> Result<Vec<Bytes>> {
         let keys = self.published.lease(session.id)?.map(|lease| lease.keys).unwrap_or_default();
         let nodes = keys.iter().filter_map(|key| znode_of_key(key));
-        Ok(nodes.map(|(parent, name)| join_path(parent, name)).collect())
+        let paths = nodes.map(|(parent, name)| join_path(parent, name));
+        Ok(paths.filter(|path| may(&self.cell, path, Right::Read)).collect())
     }
 }

@@ -4,8 +4,10 @@ use crate::common::http::http;
 use crate::common::{Cluster, free_ports};
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
-use synod_testkit::scaled;
+use synod_net::{Tls, TlsOptions};
+use synod_testkit::{scaled, wait_until};
 
 /// Builds a message.
 #[derive(Default)]
@@ -91,15 +93,19 @@ struct Client {
 impl Client {
     /// Begins a session, or goes on with one.
     fn connect(at: &str, session: i64, password: &[u8]) -> Client {
+        Client::with_timeout(at, session, password, 6_000)
+    }
+
+    fn with_timeout(at: &str, session: i64, password: &[u8], timeout_ms: i32) -> Client {
         let stream = TcpStream::connect(at).expect("it listens");
         stream.set_read_timeout(Some(scaled(Duration::from_secs(20)))).expect("set");
         let mut client = Client { stream, session: 0, password: Vec::new() };
-        let hello = Message::default().int(0).long(0).int(6_000).long(session);
+        let hello = Message::default().int(0).long(0).int(timeout_ms).long(session);
         client.send(hello.int(password.len() as i32).bytes(password).bytes(&[0]));
         let mut welcome = client.hear().expect("an answer");
         let (version, timeout) = (welcome.int(), welcome.int());
         client.session = welcome.long();
-        assert_eq!((version, timeout), (0, if client.session == 0 { 0 } else { 6_000 }));
+        assert_eq!((version, timeout), (0, if client.session == 0 { 0 } else { timeout_ms }));
         assert_eq!(welcome.int(), 16);
         client.password = welcome.take::<16>().to_vec();
         client
@@ -123,6 +129,30 @@ impl Client {
     fn reply(&mut self) -> ((i32, i64, i32), Answer) {
         let mut answer = self.hear().expect("a message");
         ((answer.int(), answer.long(), answer.int()), answer)
+    }
+
+    /// Sends a request, and returns its error code and the body of its response.
+    fn call(&mut self, request: Message) -> (i32, Answer) {
+        self.send(request);
+        let ((xid, _, error), body) = self.reply();
+        assert_ne!(xid, -1, "an unexpected event");
+        (error, body)
+    }
+
+    /// Sends a request, and returns the paths of the events that precede its response.
+    fn events_before(&mut self, request: Message) -> Vec<String> {
+        self.send(request);
+        let mut paths = Vec::new();
+        while let ((-1, _, _), mut event) = self.reply() {
+            let (_kind, _state) = (event.int(), event.int());
+            paths.push(event.text());
+        }
+        paths
+    }
+
+    /// The paths of the events for all changes so far.
+    fn events(&mut self) -> Vec<String> {
+        self.events_before(Message::request(1, 9).text("/"))
     }
 }
 
@@ -254,4 +284,177 @@ fn containers_are_made_while_a_member_is_away_and_a_first_client_is_told_of() {
     let container = Message::request(1, 19).text("/locks").text("").int(1).int(31);
     client.send(container.text("world").text("anyone").int(4));
     assert_eq!(client.reply().0.2, 0);
+}
+
+const NO_AUTH: i32 = -102;
+
+fn get_data(path: &str) -> Message {
+    Message::request(1, 4).text(path).bytes(&[0])
+}
+
+fn set_data(path: &str, data: &str) -> Message {
+    Message::request(1, 5).text(path).text(data).int(-1)
+}
+
+fn add_watch(path: &str, recursive: bool) -> Message {
+    Message::request(1, 106).text(path).int(recursive.into())
+}
+
+fn add_auth(credentials: &str) -> Message {
+    Message::request(-4, 100).int(0).text("digest").text(credentials)
+}
+
+/// Creates a znode that only the creator's digest ids may use.
+fn create_private(path: &str) -> Message {
+    Message::request(1, 1).text(path).text("").int(1).int(31).text("auth").text("").int(0)
+}
+
+/// Combines requests into a `multi` (14) or a `multiRead` (22).
+fn batch(kind: i32, requests: impl IntoIterator<Item = Message>) -> Message {
+    let mut all = Message::request(1, kind);
+    for Message(request) in requests {
+        all = all.bytes(&request[4..8]).bytes(&[0]).int(-1).bytes(&request[8..]);
+    }
+    all.int(-1).bytes(&[1]).int(-1)
+}
+
+/// A node with users. `ann` may use `/app`, and `guest` has no role.
+struct SecureNode {
+    process: Child,
+    endpoint: String,
+    zookeeper: String,
+    runtime: tokio::runtime::Runtime,
+    dir: tempfile::TempDir,
+}
+
+impl Drop for SecureNode {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+        if std::thread::panicking() {
+            eprintln!("{}", self.log());
+        }
+    }
+}
+
+impl SecureNode {
+    fn start() -> SecureNode {
+        let (dir, ports) = (tempfile::tempdir().expect("a folder"), free_ports(3));
+        let address = |n: usize| format!("127.0.0.1:{}", ports[n]);
+        let url = |n: usize| format!("https://{}", address(n));
+        let process = Command::new(env!("CARGO_BIN_EXE_synod"))
+            .current_dir(dir.path())
+            .args(["server", "--data-dir", "data", "--cluster-file", "cluster.pem"])
+            .args(["--listen-client-urls", &url(0), "--listen-peer-urls", &url(1)])
+            .args(["--listen-zookeeper-urls", &url(2), "--listen-http-urls", ""])
+            .stdin(Stdio::null())
+            .stderr(std::fs::File::create(dir.path().join("log")).expect("a log"))
+            .spawn()
+            .expect("the server starts");
+        let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+        let node =
+            SecureNode { process, endpoint: address(0), zookeeper: address(2), runtime, dir };
+        wait_until("the node has users", || node.run("user get root").status.success());
+        for user in ["ann", "guest"] {
+            node.admin(&format!("user add {user} --no-password"));
+            node.admin(&format!("certificate {user}"));
+        }
+        node.admin("certificate root");
+        node.admin("role add app");
+        node.admin("role grant-permission app readwrite synod/zookeeper/app --prefix");
+        node.admin("user grant-role ann app");
+        wait_until("access is checked", || {
+            let status = node.run("auth status --output json").stdout;
+            String::from_utf8_lossy(&status).contains("true")
+        });
+        node
+    }
+
+    fn run(&self, command: &str) -> Output {
+        Command::new(env!("CARGO_BIN_EXE_synod"))
+            .current_dir(self.dir.path())
+            .env("SYNOD_CLUSTER_FILE", "cluster.pem")
+            .env("SYNOD_ENDPOINTS", &self.endpoint)
+            .args(command.split(' '))
+            .output()
+            .expect("synod runs")
+    }
+
+    fn admin(&self, command: &str) {
+        let done = self.run(command);
+        assert!(done.status.success(), "{command}: {}", String::from_utf8_lossy(&done.stderr));
+    }
+
+    fn log(&self) -> String {
+        std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
+    }
+
+    /// Opens a session through a local relay that adds TLS with the user's certificate.
+    fn connect(&self, user: &str) -> Client {
+        let _context = self.runtime.enter();
+        let file = |name: &str| self.dir.path().join(name);
+        let (cert, key) = (file(&format!("{user}.pem")), file(&format!("{user}.key")));
+        let options = TlsOptions { cert, key, ca: file("ca.pem"), ..TlsOptions::default() };
+        let tls = Tls::open(options).expect("the user's certificate");
+        let relay = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        relay.set_nonblocking(true).expect("set");
+        let address = relay.local_addr().expect("an address").to_string();
+        let relay = tokio::net::TcpListener::from_std(relay).expect("a listener");
+        let server = self.zookeeper.clone();
+        self.runtime.spawn(async move {
+            let (mut plain, _) = relay.accept().await.expect("the client");
+            let stream = tokio::net::TcpStream::connect(server).await.expect("it listens");
+            let mut secure = tls.connect("127.0.0.1", stream).await.expect("a handshake");
+            let _ = tokio::io::copy_bidirectional(&mut plain, &mut secure).await;
+        });
+        Client::with_timeout(&address, 0, &[0; 16], 40_000)
+    }
+}
+
+#[test]
+fn watch_events_need_a_role_that_may_read_the_znode() {
+    let node = SecureNode::start();
+    let [mut root, mut ann, mut guest] = ["root", "ann", "guest"].map(|user| node.connect(user));
+    for client in [&mut ann, &mut guest] {
+        assert_eq!(client.call(add_watch("/", true)).0, 0);
+        assert_eq!(client.call(add_watch("/other", false)).0, 0);
+    }
+    for path in ["/app", "/other", "/other/child"] {
+        assert_eq!(root.call(create(1, path, 0)).0, 0);
+    }
+    assert_eq!(ann.events(), ["/app"]);
+    assert_eq!(guest.events(), [""; 0]);
+
+    let replay = || {
+        let data = Message::request(-8, 101).long(0).int(3);
+        data.text("/app").text("/other").text("/gone").int(0).int(0)
+    };
+    assert_eq!(ann.events_before(replay()), ["/app"]);
+    assert_eq!(guest.events_before(replay()), [""; 0]);
+}
+
+#[test]
+fn counting_descendants_needs_the_right_to_read_them() {
+    let node = SecureNode::start();
+    node.admin("role grant-permission app read synod/zookeeper/");
+    let mut ann = node.connect("ann");
+    let count = |path: &str| Message::request(1, 104).text(path);
+    assert_eq!(ann.call(create(1, "/app", 0)).0, 0);
+    assert_eq!(ann.call(get_data("/")).0, 0);
+    assert_eq!(ann.call(count("/app")).0, 0);
+    assert_eq!(ann.call(count("/")).0, NO_AUTH);
+}
+
+#[test]
+fn an_acl_hides_the_events_of_a_multi_that_deletes_its_znode() {
+    let (_node, at) = node();
+    let [mut owner, mut other] = [(); 2].map(|()| Client::connect(&at, 0, &[0; 16]));
+    assert_eq!(other.call(add_watch("/", true)).0, 0);
+    assert_eq!(owner.call(add_auth("ann:secret")).0, 0);
+    assert_eq!(owner.call(create_private("/private")).0, 0);
+    let delete = Message::request(1, 2).text("/private").int(-1);
+    assert_eq!(owner.call(batch(14, [set_data("/private", "new"), delete])).0, 0);
+    assert_eq!(owner.call(get_data("/private")).0, -101);
+    assert_eq!(owner.call(create(1, "/open", 0)).0, 0);
+    assert_eq!(other.events(), ["/open"]);
 }
