@@ -2,6 +2,7 @@
 //!
 //! **Invariant**: a function of the bytes alone, which never panics.
 
+use crate::budget::{Limit, MULTI_READS, MULTI_WRITES};
 use crate::jute::{Malformed, Reader};
 use crate::watches::{Mode, Of};
 use bytes::Bytes;
@@ -128,6 +129,8 @@ pub enum Ask {
     Refused(&'static str),
     /// It can never be done, for this code.
     Wrong(i32),
+    /// It exceeds this limit.
+    TooLarge(Limit),
 }
 
 /// A request with its number.
@@ -195,6 +198,7 @@ enum No {
     Malformed,
     Refused(&'static str),
     Wrong(i32),
+    TooLarge(Limit),
 }
 
 impl From<Malformed> for No {
@@ -212,6 +216,7 @@ pub fn read(frame: Bytes) -> Result<Request, Malformed> {
         Err(No::Malformed) => return Err(Malformed),
         Err(No::Refused(name)) => Ask::Refused(name),
         Err(No::Wrong(code)) => Ask::Wrong(code),
+        Err(No::TooLarge(limit)) => Ask::TooLarge(limit),
     };
     Ok(Request { xid, ask })
 }
@@ -232,7 +237,7 @@ fn ask(kind: i32, r: &mut Reader) -> Result<Ask, No> {
             let ways = usize::try_from(way - 1).ok().and_then(|way| WAYS.get(way));
             Ask::Watches { path, ways: ways.ok_or(No::Wrong(code::MARSHALLING))?, ends: kind == 18 }
         }
-        22 => Ask::Reads(multi(r, |kind, r| {
+        22 => Ask::Reads(multi(r, MULTI_READS, |kind, r| {
             let of = match kind {
                 GET_DATA => Of::Node,
                 GET_CHILDREN => Of::Children,
@@ -274,7 +279,7 @@ fn ask(kind: i32, r: &mut Reader) -> Result<Ask, No> {
                 _ if kind == SET_ACL => Err(No::Wrong(code::MARSHALLING)),
                 read => read,
             };
-            Ask::Write { ops: multi(r, one)?, multi: true }
+            Ask::Write { ops: multi(r, MULTI_WRITES, one)?, multi: true }
         }
         _ => return Err(No::Refused(name_of(kind))),
     })
@@ -283,6 +288,7 @@ fn ask(kind: i32, r: &mut Reader) -> Result<Ask, No> {
 /// Reads operations up to the mark of their end.
 fn multi<T>(
     r: &mut Reader,
+    limit: Limit,
     mut one: impl FnMut(i32, &mut Reader) -> Result<T, No>,
 ) -> Result<Vec<T>, No> {
     let mut all = Vec::new();
@@ -291,6 +297,7 @@ fn multi<T>(
         if is_end {
             return Ok(all);
         }
+        limit.check(all.len() + 1).map_err(No::TooLarge)?;
         all.push(one(kind, r)?);
     }
 }

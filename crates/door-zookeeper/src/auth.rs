@@ -2,6 +2,7 @@
 //!
 //! **Invariant**: an ACL reaches the tree as it holds: `auth` stands in none.
 
+use crate::budget::{ACL_BYTES, ACL_ENTRIES, Limit};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -42,6 +43,17 @@ fn is_valid(to: &AuthId) -> bool {
         b"ip" => is_network(&to.id),
         _ => false,
     }
+}
+
+/// The approximate encoded size of an ACL.
+pub fn acl_bytes(acl: &Acl) -> usize {
+    acl.0.iter().map(|entry| entry.to.scheme.len() + entry.to.id.len() + 8).sum()
+}
+
+/// Fails if an ACL is too large to be stored.
+pub fn check_size(acl: &Acl) -> Result<(), Limit> {
+    ACL_ENTRIES.check(acl.0.len())?;
+    ACL_BYTES.check(acl_bytes(acl))
 }
 
 /// The ACL that a client with these ids means; none if it cannot be meant so.

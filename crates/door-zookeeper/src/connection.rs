@@ -4,6 +4,7 @@
 use crate::answer;
 use crate::ask::{self, Ask, Hello, Request, Shape, code, never};
 use crate::auth;
+use crate::budget::{AUTH_BYTES, AUTH_IDS, EXPANDED_BYTES, Limit};
 use crate::follow::Told;
 use crate::jute::Put;
 use crate::server::Inner;
@@ -22,6 +23,7 @@ use synod_services::access::Need;
 use synod_services::znode::{self, Session, Tree};
 use synod_services::{Error, Kind, access};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -45,6 +47,8 @@ pub struct Wire {
     stream: Stream,
     came: BytesMut,
     pub goes: BytesMut,
+    /// Held from before a large response is built until it is sent.
+    pub large_response: Option<OwnedSemaphorePermit>,
     message_bytes: usize,
     patience: Duration,
 }
@@ -83,6 +87,7 @@ impl Wire {
             }
             timeout(self.patience, self.stream.flush()).await??;
         }
+        self.large_response = None;
         Ok(())
     }
 }
@@ -91,7 +96,7 @@ impl Wire {
 pub async fn serve(server: &Arc<Inner>, stream: Stream) -> io::Result<()> {
     let (message_bytes, patience) = (server.limits.message_bytes, server.limits.patience);
     let (came, goes) = (BytesMut::new(), BytesMut::new());
-    let mut wire = Wire { stream, came, goes, message_bytes, patience };
+    let mut wire = Wire { stream, came, goes, large_response: None, message_bytes, patience };
     let Some(hello) = timeout(patience, begin(server, &mut wire)).await?? else { return Ok(()) };
     let hello = ask::hello(hello).map_err(|_| broken("the first message is malformed"))?;
     let ids = ids(server);
@@ -280,6 +285,7 @@ impl Connection<'_> {
         loop {
             self.take_messages()?;
             while !self.waiting.is_empty() {
+                self.send_backlog().await?;
                 let then = self.answer_next().await?;
                 self.wire.flush().await?;
                 if then == Then::End {
@@ -287,7 +293,7 @@ impl Connection<'_> {
                 }
                 self.take_messages()?;
             }
-            self.hear(i64::MAX)?;
+            self.hear_some(i64::MAX, KEPT_MAX)?;
             self.wire.flush().await?;
             let told = tokio::select! {
                 came = self.wire.fill() => {
@@ -320,7 +326,7 @@ impl Connection<'_> {
     /// An error: the session is over.
     fn tell(&mut self, told: Told) -> io::Result<()> {
         match told {
-            Told::News(news, revision, acl) => {
+            Told::News(news, revision, acl, _room) => {
                 if self.may_read(&news.path, &acl) {
                     answer::event(&mut self.wire.goes, &news, revision);
                 }
@@ -333,12 +339,30 @@ impl Connection<'_> {
     /// Sends what was told of revisions up to this one. What is newer comes behind the next answer: a
     /// client knows of a watch from the answer on.
     pub fn hear(&mut self, until: i64) -> io::Result<()> {
+        self.hear_some(until, usize::MAX).map(drop)
+    }
+
+    /// Like [`Self::hear`], but stops when so many bytes wait to be sent. Returns whether it stopped
+    /// for that reason.
+    fn hear_some(&mut self, until: i64, bytes_max: usize) -> io::Result<bool> {
         while let Some(told) = self.held.take().or_else(|| self.hears.try_recv().ok()) {
-            if matches!(told, Told::News(_, revision, _) if revision > until) {
+            if matches!(told, Told::News(_, revision, ..) if revision > until) {
                 self.held = Some(told);
                 break;
             }
             self.tell(told)?;
+            if self.wire.goes.len() >= bytes_max {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Sends queued events in pieces, so that they are not all copied in front of the next response.
+    async fn send_backlog(&mut self) -> io::Result<()> {
+        let until = self.server.follow.told();
+        while self.hear_some(until, KEPT_MAX)? {
+            self.wire.flush().await?;
         }
         Ok(())
     }
@@ -367,6 +391,12 @@ impl Connection<'_> {
         self.reply(xid, error, |_| {})
     }
 
+    /// Refuses a request that exceeds a limit. The connection stays open.
+    pub fn refuse(&mut self, xid: i32, limit: Limit) -> io::Result<()> {
+        limit.report();
+        self.bare(xid, code::BAD_ARGUMENTS)
+    }
+
     async fn answer_next(&mut self) -> io::Result<Then> {
         if matches!(self.waiting.front(), Some(Request { ask: Ask::Write { .. }, .. })) {
             return self.answer_writes().await;
@@ -390,6 +420,7 @@ impl Connection<'_> {
                 self.bare(xid, error)?;
             }
             Ask::Wrong(error) => self.bare(xid, error)?,
+            Ask::TooLarge(limit) => self.refuse(xid, limit)?,
             Ask::Auth { scheme, proof } => return self.authenticate(xid, &scheme, &proof).await,
             read => self.answer_read(xid, read).await?,
         }
@@ -404,7 +435,16 @@ impl Connection<'_> {
 
     /// The client is known by one more id from now on, wherever its requests are decided.
     async fn authenticate(&mut self, xid: i32, scheme: &[u8], proof: &[u8]) -> io::Result<Then> {
-        match auth::shown(scheme, proof) {
+        let shown = auth::shown(scheme, proof);
+        let others =
+            self.ids.iter().filter(|id| id.scheme == "digest" && Some(*id) != shown.as_ref());
+        let count = others.count() + usize::from(shown.is_some());
+        if let Err(limit) = AUTH_BYTES.check(proof.len()).and(AUTH_IDS.check(count)) {
+            limit.report();
+            self.bare(xid, code::AUTH_FAILED)?;
+            return Ok(Then::End);
+        }
+        match shown {
             Some(id) if self.ids.contains(&id) => {}
             Some(id) => {
                 self.ids.push(id);
@@ -434,7 +474,10 @@ impl Connection<'_> {
         else {
             return (op, shape);
         };
-        match auth::meant(acl, &self.ids) {
+        let fits = |acl: &Acl| auth::check_size(acl).map_err(Limit::report).is_ok();
+        // Before, because expanding takes quadratic time; and after, because `auth` entries multiply.
+        let meant = if fits(acl) { auth::meant(acl, &self.ids) } else { None };
+        match meant.filter(fits) {
             Some(meant) => {
                 *acl = meant;
                 (op, shape)
@@ -443,26 +486,47 @@ impl Connection<'_> {
         }
     }
 
+    /// Expands the ACLs of a request, unless that makes it too large.
+    fn expand(&self, ops: Vec<(ZnodeOp, Shape)>) -> Result<Vec<(ZnodeOp, Shape)>, Limit> {
+        let (mut expanded, mut bytes) = (Vec::with_capacity(ops.len()), 0);
+        for op in ops {
+            let (op, shape) = self.meant(op);
+            bytes += size(&op);
+            EXPANDED_BYTES.check(bytes)?;
+            expanded.push((op, shape));
+        }
+        Ok(expanded)
+    }
+
     /// Has those at the front that write agreed on together.
     async fn answer_writes(&mut self) -> io::Result<Then> {
         let (mut asked, mut requests) = (Vec::new(), Vec::new());
         let (mut count, mut bytes) = (0, 0);
         while let Some(Request { ask: Ask::Write { ops, .. }, .. }) = self.waiting.front() {
             count += ops.len();
-            bytes += ops.iter().map(|(op, _)| size(op)).sum::<usize>();
-            if !requests.is_empty() && (count > TOGETHER_MAX || bytes > TOGETHER_BYTES) {
+            let next = ops.iter().map(|(op, _)| size(op)).sum::<usize>();
+            if !requests.is_empty() && (count > TOGETHER_MAX || bytes + next > TOGETHER_BYTES) {
                 break;
             }
             let Some(Request { xid, ask: Ask::Write { ops, multi } }) = self.waiting.pop_front()
             else {
                 break;
             };
+            let ops = match self.expand(ops) {
+                Ok(ops) => ops,
+                Err(limit) if requests.is_empty() => {
+                    return self.refuse(xid, limit).map(|()| Then::Go);
+                }
+                Err(limit) => {
+                    // The requests before it are answered first.
+                    self.waiting.push_front(Request { xid, ask: Ask::TooLarge(limit) });
+                    break;
+                }
+            };
+            bytes += ops.iter().map(|(op, _)| size(op)).sum::<usize>();
             let checks = |op: &ZnodeOp| matches!(op, ZnodeOp::Check { .. });
-            let meant = ops.into_iter().map(|op| {
-                let (op, shape) = self.meant(op);
-                ((shape, checks(&op)), op)
-            });
-            let (shapes, ops) = meant.unzip();
+            let (shapes, ops) =
+                ops.into_iter().map(|(op, shape)| ((shape, checks(&op)), op)).unzip();
             asked.push(Asked { xid, shapes, multi });
             requests.push(ops);
         }
@@ -520,15 +584,11 @@ impl Connection<'_> {
 
 /// Bytes of an operation in a command, about.
 fn size(op: &ZnodeOp) -> usize {
-    let of_acl = |acl: &Acl| {
-        let entry = |entry: &synod_mvcc::AclEntry| entry.to.scheme.len() + entry.to.id.len() + 8;
-        acl.0.iter().map(entry).sum::<usize>()
-    };
     let of_data = |data: &Option<Bytes>| data.as_ref().map_or(0, Bytes::len);
     let (path, more) = match op {
-        ZnodeOp::Create(new) => (&new.path, of_data(&new.data) + of_acl(&new.acl)),
+        ZnodeOp::Create(new) => (&new.path, of_data(&new.data) + auth::acl_bytes(&new.acl)),
         ZnodeOp::Set { path, data, .. } => (path, of_data(data)),
-        ZnodeOp::SetAcl { path, acl, .. } => (path, of_acl(acl)),
+        ZnodeOp::SetAcl { path, acl, .. } => (path, auth::acl_bytes(acl)),
         ZnodeOp::Delete { path, .. } | ZnodeOp::Check { path, .. } | ZnodeOp::Clear { path } => {
             (path, 0)
         }

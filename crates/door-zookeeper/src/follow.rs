@@ -4,6 +4,8 @@
 //! **Invariant**: all that a connection is to hear up to a revision is on its way before
 //! [`Follow::until`] says that the revision was told.
 
+use crate::auth;
+use crate::budget::{EVENT_BYTES, Limit};
 use crate::lists::Lists;
 use crate::watches::{Change, Client, Mode, News, Of, Watches, concerned};
 use bytes::Bytes;
@@ -11,28 +13,68 @@ use hashbrown::HashMap;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use synod_host::Handle;
-use synod_mvcc::{Acl, Event, Revision, znode_key, znode_of_key, znode_session_of_key};
+use synod_mvcc::{Acl, AclEntry, Event, Revision, znode_key, znode_of_key, znode_session_of_key};
 use synod_services::znode::{Session, acl_then};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError, watch};
 
 /// What a connection hears.
 #[derive(Debug)]
 pub enum Told {
     /// A watch has something to tell of this revision, to whoever may read the node.
-    News(News, i64, Arc<Acl>),
+    /// The permit is its share of the queue.
+    News(News, i64, Arc<Acl>, OwnedSemaphorePermit),
     /// Its session ended, or is another connection's; or nobody knows what was missed.
     Over,
 }
 
-/// The client has as many watches as it may have.
-#[derive(Debug)]
-pub struct TooMany;
+/// Approximate memory for a queued event, without its path and ACL.
+const EVENT_OVERHEAD: usize = 128;
+
+/// The sending side of a connection's events.
+struct Queue {
+    sender: UnboundedSender<Told>,
+    /// One permit for each byte that may still be queued. Closed once an event was dropped.
+    room: Arc<Semaphore>,
+}
+
+impl Queue {
+    fn new() -> (Queue, UnboundedReceiver<Told>) {
+        let (sender, receiver) = unbounded_channel();
+        (Queue { sender, room: Arc::new(Semaphore::new(EVENT_BYTES.max)) }, receiver)
+    }
+
+    /// Queues an event. If there is no room, the connection ends in place of this event, so the client
+    /// never misses one without noticing.
+    fn push(&self, news: &News, revision: i64, acl: &Arc<Acl>) {
+        let acl_bytes = auth::acl_bytes(acl) + acl.0.len() * size_of::<AclEntry>();
+        let bytes = u32::try_from(EVENT_OVERHEAD + news.path.len() + acl_bytes).unwrap_or(u32::MAX);
+        match self.room.clone().try_acquire_many_owned(bytes) {
+            Ok(room) => {
+                // A connection that has gone needs no events.
+                let _ = self.sender.send(Told::News(news.clone(), revision, acl.clone(), room));
+            }
+            Err(TryAcquireError::NoPermits) => {
+                EVENT_BYTES.report();
+                self.end();
+            }
+            Err(TryAcquireError::Closed) => {}
+        }
+    }
+
+    /// Ends the connection after the events that are queued.
+    fn end(&self) {
+        if !self.room.is_closed() {
+            self.room.close();
+            let _ = self.sender.send(Told::Over);
+        }
+    }
+}
 
 #[derive(Default)]
 struct Table {
     watches: Watches,
-    clients: HashMap<Client, (Session, UnboundedSender<Told>)>,
+    clients: HashMap<Client, (Session, Queue)>,
     /// The connections of each session: more than one while it moves.
     of_session: BTreeSet<(i64, Client)>,
     lists: Lists,
@@ -72,11 +114,11 @@ impl Table {
                 for client in clients {
                     let Some((_, way)) = self.clients.get(&client) else { continue };
                     count += 1;
-                    // One that goes away needs no news. Without the ACL, it comes again and asks itself.
-                    let _ = way.send(match &acl {
-                        Ok(acl) => Told::News(news.clone(), *revision, acl.clone()),
-                        Err(_) => Told::Over,
-                    });
+                    match &acl {
+                        Ok(acl) => way.push(&news, *revision, acl),
+                        // Without the ACL, the client reconnects and asks again.
+                        Err(_) => way.end(),
+                    }
                 }
             }
             self.lists.tell(*revision, event, None);
@@ -91,7 +133,7 @@ impl Table {
         let its = self.of_session.range((id, 0)..=(id, Client::MAX));
         for (session, way) in its.filter_map(|(_, client)| self.clients.get(client)) {
             if event.deleted || session.is_taken_by(revision) {
-                let _ = way.send(Told::Over);
+                way.end();
             }
         }
     }
@@ -134,7 +176,7 @@ impl Follow {
                 table.told = member.feed().newest();
                 table.lists = Lists::default();
                 for (_, way) in table.clients.values() {
-                    let _ = way.send(Told::Over);
+                    way.end();
                 }
             }
         }
@@ -143,7 +185,7 @@ impl Follow {
 
     /// Takes note of a connection; gives what it will hear.
     pub fn enter(&self, session: Session) -> (Client, UnboundedReceiver<Told>) {
-        let (way, hears) = unbounded_channel();
+        let (way, hears) = Queue::new();
         let mut table = self.lock();
         table.last += 1;
         let client = table.last;
@@ -190,11 +232,8 @@ impl Follow {
         client: Client,
         mut nodes: BTreeSet<(Of, Bytes)>,
         seen: i64,
-    ) -> Result<BTreeSet<(Of, Bytes)>, TooMany> {
+    ) -> Result<BTreeSet<(Of, Bytes)>, Limit> {
         let mut table = self.lock();
-        if table.watches.count(client) + nodes.len() > self.watches_max {
-            return Err(TooMany);
-        }
         let (told, mut late) = (table.told, BTreeSet::new());
         if told > seen {
             // What was not told yet will be told to them.
@@ -206,7 +245,10 @@ impl Follow {
             nodes.retain(|node| !late.contains(node));
         }
         let seen = seen.max(told);
-        nodes.iter().for_each(|(of, path)| table.watches.add(client, *of, path, Mode::Once, seen));
+        for (of, path) in &nodes {
+            table.watches.add(client, *of, path, Mode::Once, seen);
+            table.watches.check(client, self.watches_max)?;
+        }
         Ok(late)
     }
 
@@ -216,7 +258,7 @@ impl Follow {
         &self,
         client: Client,
         nodes: impl IntoIterator<Item = (Bytes, Mode)>,
-    ) -> Result<i64, TooMany> {
+    ) -> Result<i64, Limit> {
         let mut table = self.lock();
         let told = table.told;
         for (path, mode) in nodes {
@@ -224,9 +266,7 @@ impl Follow {
             if mode == Mode::Always {
                 table.watches.add(client, Of::Children, &path, mode, told);
             }
-            if table.watches.count(client) > self.watches_max {
-                return Err(TooMany);
-            }
+            table.watches.check(client, self.watches_max)?;
         }
         Ok(told)
     }
@@ -262,5 +302,26 @@ impl Follow {
     pub fn counts(&self) -> (usize, usize) {
         let table = self.lock();
         (table.clients.len(), table.watches.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_queue_ends_the_connection_and_a_drained_one_does_not() {
+        let (queue, mut receiver) = Queue::new();
+        let news = News { change: Change::Data, path: vec![b'x'; EVENT_BYTES.max / 3].into() };
+        let acl = Arc::new(Acl::default());
+        for revision in 0..10 {
+            queue.push(&news, revision, &acl);
+            assert!(matches!(receiver.try_recv(), Ok(Told::News(..))));
+        }
+        for revision in 10..20 {
+            queue.push(&news, revision, &acl);
+        }
+        let queued: Vec<Told> = std::iter::from_fn(|| receiver.try_recv().ok()).collect();
+        assert!(matches!(queued[..], [Told::News(_, 10, ..), Told::News(_, 11, ..), Told::Over]));
     }
 }

@@ -9,13 +9,14 @@
 //! - An answer that shows a revision is sent after all events up to that revision.
 //! - An event is sent only if the znode's ACL and the user's current roles allow reading it.
 //! - What is not built is refused by name, and the log says so once.
-//! - What one client can make the server hold is bounded ([`Limits`]).
+//! - What one client can make the server hold is bounded ([`Limits`], [`budget`]).
 //!
 //! **Must not know**: consensus, journal, store.
 
 mod answer;
 mod ask;
 mod auth;
+mod budget;
 mod connection;
 mod follow;
 pub mod jute;

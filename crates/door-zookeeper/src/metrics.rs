@@ -55,7 +55,7 @@ fn name(ask: &Ask) -> &'static str {
         Ask::Auth { .. } => "addauth",
         Ask::Write { multi: true, .. } => "multi",
         Ask::Write { .. } => "write",
-        Ask::Refused(_) | Ask::Wrong(_) => "refused",
+        Ask::Refused(_) | Ask::Wrong(_) | Ask::TooLarge(_) => "refused",
     }
 }
 

@@ -2,8 +2,11 @@
 
 use crate::answer;
 use crate::ask::{Ask, GET_CHILDREN, GET_DATA, Watched, code, is_path};
+use crate::budget::{
+    CHILDREN, LARGE_RESPONSE_WAIT, LARGE_RESPONSES, Limit, RESPONSE_BYTES, RESTORED_WATCHES,
+    SMALL_RESPONSE_BYTES,
+};
 use crate::connection::{Connection, broken, failed};
-use crate::follow::TooMany;
 use crate::jute::Put;
 use crate::watches::{Change, Mode, News, Of};
 use crate::{auth, server::Inner};
@@ -13,10 +16,15 @@ use std::io;
 use synod_mvcc::{ZnodeStat, perms};
 use synod_services::Kind;
 use synod_services::znode::{self, Node, Tree};
+use tokio::task::coop::consume_budget;
+use tokio::time::timeout;
 
-fn too_many(limit: usize) -> io::Error {
-    tracing::warn!(limit, "a ZooKeeper client watches too many nodes: it is cut off");
-    broken("too many watches")
+/// Bytes of a response's header, a `Stat` and other fields of fixed size, at most.
+const FIXED_BYTES: usize = 128;
+
+/// The encoded size of a list of names.
+fn list_bytes<'n>(names: impl IntoIterator<Item = &'n Bytes>) -> usize {
+    names.into_iter().map(|name| 4 + name.len()).sum()
 }
 
 impl Connection<'_> {
@@ -42,6 +50,9 @@ impl Connection<'_> {
                 let tree = Tree::now(&self.server.cell);
                 let mut paths = tree.ephemerals(&self.session).map_err(failed)?;
                 paths.retain(|path| path.starts_with(&prefix));
+                if !self.reserve(list_bytes(&paths)).await? {
+                    return self.refuse(xid, RESPONSE_BYTES);
+                }
                 self.catch_up(tree.revision()).await?;
                 let head = (xid, tree.revision(), 0);
                 answer::reply(&mut self.wire.goes, head, |out| answer::names(out, paths.iter()));
@@ -59,6 +70,8 @@ impl Connection<'_> {
         path: &Bytes,
         perms: i32,
     ) -> io::Result<Result<Option<Node>, i32>> {
+        // Reads rarely wait, so a request with many of them would keep its thread from other clients.
+        consume_budget().await;
         if !is_path(path, false) {
             return Ok(Ok(None));
         }
@@ -73,16 +86,74 @@ impl Connection<'_> {
         }
     }
 
-    /// The names of a node's children, as they are sent.
-    async fn children(&self, tree: &Tree, path: &[u8], node: &Node) -> io::Result<BytesMut> {
-        let (follow, pzxid, mut out) = (&self.server.follow, node.stat.pzxid, BytesMut::new());
-        follow.until(tree.revision()).await;
-        if follow.listed(path, pzxid, |names| answer::names(&mut out, names.iter())).is_none() {
-            let names = tree.children(path).await.map_err(failed)?;
-            follow.list(self.server.cell.handle(), path, pzxid, tree.revision(), &names);
-            answer::names(&mut out, names.iter());
+    /// How many more bytes the present response may take after `used`.
+    fn room(&self, used: usize) -> usize {
+        let is_large = self.wire.large_response.is_some();
+        let max = if is_large { RESPONSE_BYTES.max } else { SMALL_RESPONSE_BYTES };
+        max.saturating_sub(used + FIXED_BYTES)
+    }
+
+    /// Lets the present response be large; returns `false` if it already was. If the node has no room
+    /// for one, the connection ends: that is the one error after which all clients retry.
+    async fn enlarge(&mut self) -> io::Result<bool> {
+        if self.wire.large_response.is_some() {
+            return Ok(false);
         }
-        Ok(out)
+        let turn = self.server.large_responses.clone().acquire_owned();
+        let Ok(Ok(permit)) = timeout(LARGE_RESPONSE_WAIT, turn).await else {
+            return Err(LARGE_RESPONSES.disconnect());
+        };
+        self.wire.large_response = Some(permit);
+        Ok(true)
+    }
+
+    /// Returns whether the present response may have this size.
+    async fn reserve(&mut self, bytes: usize) -> io::Result<bool> {
+        while bytes > self.room(0) {
+            if !self.enlarge().await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Appends the names of a node's children to a response, unless that exceeds a limit.
+    async fn children(
+        &mut self,
+        tree: &Tree,
+        path: &[u8],
+        node: &Node,
+        out: &mut BytesMut,
+    ) -> io::Result<Result<(), Limit>> {
+        if let Err(limit) = CHILDREN.check(node.stat.children as usize) {
+            return Ok(Err(limit));
+        }
+        let (server, pzxid) = (self.server, node.stat.pzxid);
+        server.follow.until(tree.revision()).await;
+        loop {
+            let room = self.room(out.len());
+            let cached = server.follow.listed(path, pzxid, |names| {
+                let fits = list_bytes(names) <= room;
+                if fits {
+                    answer::names(out, names.iter());
+                }
+                fits
+            });
+            if cached == Some(true) {
+                return Ok(Ok(()));
+            }
+            if cached.is_none() {
+                let names = tree.children(path, usize::MAX, room).await.map_err(failed)?;
+                if list_bytes(&names) <= room {
+                    server.follow.list(server.cell.handle(), path, pzxid, tree.revision(), &names);
+                    answer::names(out, names.iter());
+                    return Ok(Ok(()));
+                }
+            }
+            if !self.enlarge().await? {
+                return Ok(Err(RESPONSE_BYTES));
+            }
+        }
     }
 
     async fn answer_about(&mut self, xid: i32, ask: Ask) -> io::Result<()> {
@@ -110,7 +181,11 @@ impl Connection<'_> {
         };
         let (mut names, mut below) = (BytesMut::new(), 0);
         match (&ask, &found) {
-            (Ask::Children { .. }, Some(node)) => names = self.children(&tree, path, node).await?,
+            (Ask::Children { .. }, Some(node)) => {
+                if let Err(limit) = self.children(&tree, path, node, &mut names).await? {
+                    return self.refuse(xid, limit);
+                }
+            }
             (Ask::CountBelow { .. }, Some(_))
                 if !znode::may_read_below(&self.server.cell, path) =>
             {
@@ -155,13 +230,18 @@ impl Connection<'_> {
         for (path, of) in reads {
             match (self.look(&tree, &path, perms::READ).await?, of) {
                 (Ok(Some(node)), Of::Node) => {
+                    if !self.reserve(all.len() + node.stat.data_length as usize).await? {
+                        return self.refuse(xid, RESPONSE_BYTES);
+                    }
                     answer::part(&mut all, GET_DATA);
                     all.buffer(node.data().as_deref());
                     answer::stat(&mut all, &node.stat);
                 }
                 (Ok(Some(node)), Of::Children) => {
                     answer::part(&mut all, GET_CHILDREN);
-                    all.put(self.children(&tree, &path, &node).await?);
+                    if let Err(limit) = self.children(&tree, &path, &node, &mut all).await? {
+                        return self.refuse(xid, limit);
+                    }
                 }
                 (Ok(None), _) => answer::failed_part(&mut all, code::NO_NODE),
                 (Err(error), _) => answer::failed_part(&mut all, error),
@@ -176,18 +256,20 @@ impl Connection<'_> {
 
     /// Watches nodes as they were at a revision; gives those that have to be looked at again.
     fn watch(&self, nodes: BTreeSet<(Of, Bytes)>, seen: i64) -> io::Result<BTreeSet<(Of, Bytes)>> {
-        let Inner { cell, follow, limits, .. } = &**self.server;
-        let watched = follow.watch(cell.handle(), self.client, nodes, seen);
-        watched.map_err(|TooMany| too_many(limits.watches))
+        let Inner { cell, follow, .. } = &**self.server;
+        follow.watch(cell.handle(), self.client, nodes, seen).map_err(Limit::disconnect)
     }
 
     fn watch_on(&self, nodes: impl IntoIterator<Item = (Bytes, Mode)>) -> io::Result<i64> {
-        let watched = self.server.follow.watch_on(self.client, nodes);
-        watched.map_err(|TooMany| too_many(self.server.limits.watches))
+        self.server.follow.watch_on(self.client, nodes).map_err(Limit::disconnect)
     }
 
     /// Tells what the client has missed of its watches, and watches the rest from now on.
     async fn set_watches(&mut self, xid: i32, watched: Watched) -> io::Result<()> {
+        let lists =
+            [&watched.data, &watched.missing, &watched.children, &watched.always, &watched.below];
+        // Clients ignore an error in the response, and would wait for events that never come.
+        RESTORED_WATCHES.check(lists.into_iter().map(Vec::len).sum()).map_err(Limit::disconnect)?;
         // What these have missed nobody is told.
         let on = |paths: Vec<Bytes>, mode| paths.into_iter().map(move |path| (path, mode));
         self.watch_on(on(watched.always, Mode::Always).chain(on(watched.below, Mode::Below)))?;
@@ -196,6 +278,9 @@ impl Connection<'_> {
             .chain(of(watched.missing, Was::Missing))
             .chain(of(watched.children, Was::Parent))
             .collect();
+        // A large znode is read once, however often it is named.
+        let mut named = BTreeSet::new();
+        left.retain(|watch| named.insert(watch.clone()));
         let (mut revision, mut missed) = (0, Vec::<News>::new());
         while !left.is_empty() || revision == 0 {
             let tree = Tree::now(&self.server.cell);
@@ -222,7 +307,7 @@ impl Connection<'_> {
 }
 
 /// As what a client has seen a node that it watches.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Was {
     There,
     Missing,

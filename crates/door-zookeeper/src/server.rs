@@ -1,5 +1,6 @@
 //! The server: its listeners, and what all connections share.
 
+use crate::budget::LARGE_RESPONSES;
 use crate::connection;
 use crate::follow::Follow;
 use crate::metrics::Metrics;
@@ -15,6 +16,7 @@ use synod_net::Tls;
 use synod_services::Keyspace;
 use synod_services::access::{Asker, Need, Who, admits, asked_by};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 /// After a failure to accept.
@@ -54,6 +56,8 @@ pub struct Inner {
     pub troubles: Troubles,
     pub limits: Limits,
     pub counts: Arc<Counts>,
+    /// One permit for each large response that may be built or wait for its client.
+    pub large_responses: Arc<Semaphore>,
 }
 
 impl Inner {
@@ -80,7 +84,9 @@ impl Server {
     ) -> io::Result<Server> {
         let follow = Follow::new(cell.handle().feed().newest(), limits.watches);
         let (metrics, troubles) = Default::default();
-        let inner = Arc::new(Inner { cell, follow, metrics, troubles, limits, counts });
+        let large_responses = Arc::new(Semaphore::new(LARGE_RESPONSES.max));
+        let inner =
+            Arc::new(Inner { cell, follow, metrics, troubles, limits, counts, large_responses });
         let mut tasks = JoinSet::new();
         for listen in listening {
             let listener = TcpListener::bind(listen.address).await.map_err(|e| {

@@ -6,10 +6,15 @@
 //! - One change is told once to a client, however it watches the node.
 //! - A pure function of what it is given.
 
+use crate::budget::{Limit, MODEST_WATCHED_BYTES, MODEST_WATCHES, WATCH_MEMORY, WATCHED_BYTES};
 use bytes::Bytes;
 use hashbrown::HashMap;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_mvcc::{Event, join_path, split_path, znode_of_key};
+
+/// Approximate memory for a watched znode, and for each client's watch on it, without the path.
+const NODE_OVERHEAD: usize = 800;
+const WATCH_OVERHEAD: usize = 200;
 
 /// A connection.
 pub type Client = u64;
@@ -139,6 +144,10 @@ pub struct Watches {
     by_client: HashMap<Client, BTreeSet<(Of, Bytes)>>,
     /// Those that are told of what is below their nodes: without any, nobody looks for them.
     below: usize,
+    /// The total length of the paths that each client watches.
+    path_bytes: HashMap<Client, usize>,
+    /// Approximate memory for all watches.
+    memory: usize,
 }
 
 impl Watches {
@@ -146,7 +155,13 @@ impl Watches {
     pub fn add(&mut self, client: Client, of: Of, path: &Bytes, mode: Mode, seen: i64) {
         // Its own copy: the request's path is a piece of what brought it.
         let node = (of, Bytes::copy_from_slice(path));
-        self.by_client.entry(client).or_default().insert(node.clone());
+        if self.by_client.entry(client).or_default().insert(node.clone()) {
+            *self.path_bytes.entry(client).or_default() += path.len();
+            self.memory += WATCH_OVERHEAD + path.len();
+        }
+        if !self.by_node.contains_key(&node) {
+            self.memory += NODE_OVERHEAD + path.len();
+        }
         let watch = self.by_node.entry(node).or_default().entry(client).or_default();
         let was_below = watch.below.is_some();
         watch.add(mode, seen);
@@ -176,10 +191,27 @@ impl Watches {
 
     fn forget(&mut self, client: Client, node: &(Of, Bytes)) {
         let Some(clients) = self.by_node.get_mut(node) else { return };
-        clients.remove(&client);
+        let length = node.1.len();
+        if clients.remove(&client).is_some() {
+            self.path_bytes.entry(client).and_modify(|bytes| *bytes -= length);
+            self.memory -= WATCH_OVERHEAD + length;
+        }
         if clients.is_empty() {
             self.by_node.remove(node);
+            self.memory -= NODE_OVERHEAD + length;
         }
+    }
+
+    /// Fails if a client has more than `count_max` watches, or if they take too much memory.
+    pub fn check(&self, client: Client, count_max: usize) -> Result<(), Limit> {
+        let count = self.count(client);
+        let bytes = self.path_bytes.get(&client).copied().unwrap_or_default();
+        Limit { name: "watches of a connection", max: count_max }.check(count)?;
+        WATCHED_BYTES.check(bytes)?;
+        if count <= MODEST_WATCHES && bytes <= MODEST_WATCHED_BYTES {
+            return Ok(());
+        }
+        WATCH_MEMORY.check(self.memory)
     }
 
     /// How many nodes a client watches.
@@ -198,6 +230,7 @@ impl Watches {
             self.below -= usize::from(self.has(client, node.0, &node.1, Some(Mode::Below)));
             self.forget(client, &node);
         }
+        self.path_bytes.remove(&client);
     }
 
     /// Who is told what of one change of a key, in this order.
@@ -359,5 +392,22 @@ mod tests {
         watches.remove(1);
         watches.end(2, Of::Node, &root, Some(Mode::Below));
         assert_eq!((watches.len(), watches.below, watches.by_node.len()), (0, 0, 0));
+        assert_eq!(watches.memory, 0);
+    }
+
+    #[test]
+    fn limits_stop_greedy_clients_and_spare_modest_ones() {
+        let mut watches = Watches::default();
+        let long = Bytes::from(vec![b'x'; MODEST_WATCHED_BYTES + 1]);
+        watches.add(1, Of::Node, &long, Mode::Once, 1);
+        watches.add(2, Of::Node, &Bytes::from_static(b"/a"), Mode::Once, 1);
+        assert_eq!(watches.check(1, 1), Ok(()));
+        assert_eq!(watches.check(1, 0).map_err(|limit| limit.max), Err(0));
+        // As if other clients had taken it all.
+        watches.memory += WATCH_MEMORY.max;
+        assert_eq!((watches.check(1, 1), watches.check(2, 1)), (Err(WATCH_MEMORY), Ok(())));
+        watches.remove(1);
+        assert_eq!(told(&mut watches, 2, &event("/a", 1, 2)).len(), 1);
+        assert_eq!((watches.memory, watches.path_bytes[&2]), (WATCH_MEMORY.max, 0));
     }
 }

@@ -88,9 +88,8 @@ async fn node(cell: &Keyspace, path: &str) -> synod_services::Result<Option<Valu
     let is_root = users.enabled && admits(&users, &who(), Need::Root).is_ok();
     if is_root || node.acl.allows(&[], perms::READ) {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let (data, mut names) =
-            (node.data().unwrap_or_default(), tree.children(path.as_bytes()).await?);
-        names.truncate(CHILDREN_MAX);
+        let data = node.data().unwrap_or_default();
+        let names = tree.children(path.as_bytes(), CHILDREN_MAX, usize::MAX).await?;
         found["data"] = text(&data[..data.len().min(DATA_MAX)]).into();
         found["names"] = names.iter().map(|name| text(name)).collect();
         found["acl"] = node.acl.entries().iter().map(entry).collect();

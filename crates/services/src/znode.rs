@@ -28,6 +28,9 @@ use synod_mvcc::{
 const RIGHTS: &str = "synod/zookeeper";
 /// A client is heard so much longer than it was promised, as part of that: its renewals wait for others.
 const GRACE_PART: u64 = 8;
+/// Children are read in pages, because each key repeats the path of the parent.
+const PAGE_PAIRS: usize = 256;
+const PAGE_BYTES: usize = 256 << 10;
 
 /// By which a client proves that a session is its own.
 pub type Password = [u8; 16];
@@ -269,6 +272,41 @@ pub fn acl_then(member: &Handle, path: &[u8], revision: i64) -> Result<Acl> {
     Ok(kept_acl(&member.published(), path, revision)?.unwrap_or_default().acl)
 }
 
+/// A bounded list of children's names.
+struct Names {
+    all: Vec<Bytes>,
+    bytes: usize,
+    count_max: usize,
+    bytes_max: usize,
+}
+
+impl Names {
+    fn is_full(&self) -> bool {
+        self.all.len() >= self.count_max || self.bytes > self.bytes_max
+    }
+
+    fn add(&mut self, pairs: &[KeyValue]) {
+        for (_, name) in pairs.iter().filter_map(|kv| znode_of_key(&kv.key)) {
+            if self.is_full() {
+                return;
+            }
+            self.bytes += 4 + name.len();
+            // A slice would keep the whole key in memory.
+            self.all.push(Bytes::copy_from_slice(name));
+        }
+    }
+
+    fn read(mut self, published: &Published<HostView>, mut range: KeyRange) -> Result<Vec<Bytes>> {
+        while !self.is_full() {
+            let page = published.page(&range, PAGE_PAIRS, PAGE_BYTES)?;
+            let Some(last) = page.last() else { break };
+            range.key = [&last.key[..], b"\0"].concat().into();
+            self.add(&page);
+        }
+        Ok(self.all)
+    }
+}
+
 /// The tree as this member has it at one moment.
 pub struct Tree {
     cell: Keyspace,
@@ -310,26 +348,38 @@ impl Tree {
         self.cell.delegate(vec![to_use(path, Right::Read)], 0, look).await
     }
 
-    /// The names of its children.
-    pub async fn children(&self, path: &[u8]) -> Result<Vec<Bytes>> {
-        let range = znode_children(path);
-        let request = RangeRequest { range, keys_only: true, ..RangeRequest::default() };
-        let names = self.cell.read_as(self.published.clone(), request, |found, _| {
-            let name = |kv: KeyValue| {
-                let (_, name) = znode_of_key(&kv.key)?;
-                Some(kv.key.slice_ref(name))
-            };
-            found.kvs.into_iter().filter_map(name).collect()
-        });
-        self.cell.delegate(vec![to_use(path, Right::Read)], 0, names).await
+    /// The first names of a node's children. The list ends after `count_max` names, or with the name that
+    /// takes it over `bytes_max`, counting four bytes more for each.
+    pub async fn children(
+        &self,
+        path: &[u8],
+        count_max: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<Bytes>> {
+        let list = async {
+            let range = znode_children(path);
+            let request = RangeRequest { range, keys_only: true, ..RangeRequest::default() };
+            let mut names = Names { all: Vec::new(), bytes: 0, count_max, bytes_max };
+            if let Some(few) = self.published.range_of_few(&request, PAGE_PAIRS, PAGE_BYTES)? {
+                names.add(&few?.kvs);
+                return Ok(names.all);
+            }
+            let published = self.published.clone();
+            self.cell.beside(move || names.read(&published, request.range)).await?
+        };
+        self.cell.delegate(vec![to_use(path, Right::Read)], 0, list).await
     }
+
     /// How many nodes are below it, at any depth.
     pub async fn count_below(&self, path: &[u8]) -> Result<i64> {
         let count = async {
             let mut all = 0;
             for range in [znode_children(path), below_znode(path)] {
                 let request = RangeRequest { range, count_only: true, ..RangeRequest::default() };
-                all += self.published.range(&request)??.count;
+                all += self
+                    .cell
+                    .read_as(self.published.clone(), request, |found, _| found.count)
+                    .await?;
             }
             Ok(all)
         };

@@ -458,3 +458,100 @@ fn an_acl_hides_the_events_of_a_multi_that_deletes_its_znode() {
     assert_eq!(owner.call(create(1, "/open", 0)).0, 0);
     assert_eq!(other.events(), ["/open"]);
 }
+
+const BAD_ARGUMENTS: i32 = -8;
+const INVALID_ACL: i32 = -114;
+const AUTH_FAILED: i32 = -115;
+
+#[test]
+fn oversized_batches_are_refused_and_the_connection_stays() {
+    let (node, at) = node();
+    let mut client = Client::with_timeout(&at, 0, &[0; 16], 40_000);
+    assert_eq!(client.call(create(1, "/big", 0)).0, 0);
+    assert_eq!(client.call(set_data("/big", &"x".repeat(1_000_000))).0, 0);
+    let reads = |path: &str, count: usize| batch(22, (0..count).map(|_| get_data(path)));
+    assert_eq!(client.call(reads("/big", 2_000)).0, BAD_ARGUMENTS);
+    // More often than there are permits for large responses: each is given back.
+    for _ in 0..10 {
+        assert_eq!(client.call(reads("/big", 9)).0, BAD_ARGUMENTS);
+    }
+    let (error, body) = client.call(reads("/big", 8));
+    assert!(error == 0 && body.0.len() > 8_000_000, "{error}");
+    assert_eq!([1_000, 1_001].map(|count| client.call(reads("/", count)).0), [0, BAD_ARGUMENTS]);
+    let checks =
+        |count: usize| batch(14, (0..count).map(|_| Message::request(1, 13).text("/").int(-1)));
+    assert_eq!([10_000, 10_001].map(|count| client.call(checks(count)).0), [0, BAD_ARGUMENTS]);
+    wait_until("the log names the limit", || node.log(0).contains("operations of a multiRead"));
+}
+
+#[test]
+fn a_client_that_does_not_read_delays_nobody_else() {
+    let (_node, at) = node();
+    let [mut slow, mut other] = [(); 2].map(|()| Client::with_timeout(&at, 0, &[0; 16], 40_000));
+    assert_eq!(slow.call(create(1, "/big", 0)).0, 0);
+    assert_eq!(slow.call(set_data("/big", &"x".repeat(1_000_000))).0, 0);
+    for _ in 0..200 {
+        slow.send(get_data("/big"));
+    }
+    slow.send(create(1, "/after", 0));
+    assert_eq!(other.call(get_data("/big")).0, 0);
+    assert_eq!(other.call(get_data("/after")).0, -101, "the server waits for the slow client");
+    for _ in 0..201 {
+        assert_eq!(slow.reply().0.2, 0);
+    }
+}
+
+#[test]
+fn long_child_lists_are_whole_or_refused() {
+    let (_node, at) = node();
+    let mut client = Client::with_timeout(&at, 0, &[0; 16], 40_000);
+    assert_eq!(client.call(create(1, "/q", 0)).0, 0);
+    let path = format!("/q/{}", "x".repeat(15_000));
+    let mut add_and_list = |count: usize| {
+        for _ in 0..count / 20 {
+            assert_eq!(client.call(batch(14, (0..20).map(|_| create(1, &path, 2)))).0, 0);
+        }
+        client.call(Message::request(1, 8).text("/q").bytes(&[0]))
+    };
+    let (error, mut names) = add_and_list(300);
+    assert_eq!((error, names.int()), (0, 300));
+    assert_eq!(add_and_list(300).0, BAD_ARGUMENTS);
+}
+
+#[test]
+fn acls_and_credentials_are_bounded() {
+    let (_node, at) = node();
+    let mut client = Client::with_timeout(&at, 0, &[0; 16], 40_000);
+    let with_entries = |count: i32| {
+        let head = Message::request(1, 1).text("/acl-").text("").int(count);
+        (0..count).fold(head, |acl, n| acl.int(31).text("digest").text(&format!("u{n}:x"))).int(2)
+    };
+    let errors = [128, 129, 20_000].map(|count| client.call(with_entries(count)).0);
+    assert_eq!(errors, [0, INVALID_ACL, INVALID_ACL]);
+
+    let credentials = |n: usize| format!("{n:0900}:secret");
+    for n in (0..16).chain([0]) {
+        assert_eq!(client.call(add_auth(&credentials(n))).0, 0);
+    }
+    // Each of these small operations stands for 15 kB of ids.
+    let creates = batch(14, (0..1_000).map(|n| create_private(&format!("/n{n}"))));
+    assert_eq!(client.call(creates).0, BAD_ARGUMENTS);
+    assert_eq!(client.call(get_data("/n0")).0, -101, "the multi has failed");
+    assert_eq!(client.call(add_auth(&credentials(16))).0, AUTH_FAILED);
+    assert!(client.hear().is_none());
+    let mut other = Client::connect(&at, 0, &[0; 16]);
+    assert_eq!(other.call(add_auth(&"x".repeat(1_025))).0, AUTH_FAILED);
+}
+
+#[test]
+fn watches_on_too_many_bytes_of_paths_end_the_connection() {
+    let (_node, at) = node();
+    let mut client = Client::with_timeout(&at, 0, &[0; 16], 40_000);
+    let watch = |n: usize| add_watch(&format!("/{n}{}", "x".repeat(1_000_000)), true);
+    for n in 0..33 {
+        assert_eq!(client.call(watch(n)).0, 0);
+    }
+    client.send(watch(33));
+    assert!(client.hear().is_none());
+    assert_eq!(Client::connect(&at, 0, &[0; 16]).call(add_watch("/", true)).0, 0);
+}
