@@ -2,12 +2,14 @@
 
 use crate::Own;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use synod_base::NodeId;
-use synod_diagnose::{Asks, Cell, Change, Mistakes, Peer, Signals, Waits};
+use synod_diagnose::{Asks, Cell, Change, EXPOSED_PROXIES, Mistakes, Peer, Signals, Waits};
 use synod_host::{Handle, Segments, Silence, segments};
 use synod_http::{Asked, Mistake};
+use synod_mvcc::KeyRange;
 use synod_services::deadlock;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -21,6 +23,9 @@ const LATEST: usize = 6;
 const CHANGES: usize = 20;
 /// Kinds of requests that are told of.
 const ASKS: usize = 5;
+/// Exposed proxies that are reported, and the bytes that are read for that.
+const PROXIES: usize = 20;
+const PROXIES_BYTES: usize = 4 << 10;
 /// A clock that went back is told of for no longer: it may have been years ahead.
 const CLOCK_BACK_TOLD: Duration = Duration::from_secs(3_600);
 
@@ -209,6 +214,19 @@ fn forgot(handle: &Handle) -> String {
     first.unwrap_or_default().to_owned()
 }
 
+/// The addresses that exposed proxies have recorded. Only the leader reports them: others may lag.
+fn exposed_proxies(handle: &Handle) -> Vec<String> {
+    if !handle.leads() {
+        return Vec::new();
+    }
+    // `0` follows `/`.
+    let end = format!("{}0", EXPOSED_PROXIES.trim_end_matches('/'));
+    let range = KeyRange { key: EXPOSED_PROXIES.into(), end: end.into() };
+    let pairs = handle.published().page(&range, PROXIES, PROXIES_BYTES).unwrap_or_default();
+    let parse = |value: &[u8]| std::str::from_utf8(value).ok()?.parse::<SocketAddr>().ok();
+    pairs.iter().filter_map(|kv| parse(&kv.value)).map(|address| address.to_string()).collect()
+}
+
 /// Who asks for much, and for what.
 fn told(Asked { client, call, keys, rate, open }: Asked) -> Asks {
     Asks { client, call, keys, rate, open }
@@ -341,6 +359,7 @@ impl Watched {
             zookeeper: (self.own.zookeeper)(),
             lost_copies: (self.own.lost_copies)(),
             open_addresses: (self.own.open)(),
+            exposed_proxies: exposed_proxies(handle),
             deadlock: past.deadlock.clone(),
             before: self.before.get().cloned().unwrap_or_default(),
             ends: self.ends.get().cloned().unwrap_or_default(),

@@ -146,6 +146,7 @@ pub fn judge(nodes: Vec<Node>, services: &[Service]) -> Diagnosis {
     warnings.extend(zookeeper::warnings(&nodes));
     warnings.extend(services::warnings(services));
     warnings.extend(jobs::warnings(&nodes));
+    warnings.extend(crate::proxies::warnings(&nodes));
     Diagnosis { summary, incidents, warnings, nodes }
 }
 

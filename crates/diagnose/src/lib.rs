@@ -21,6 +21,7 @@ mod links;
 mod load;
 mod machine;
 mod mistakes;
+mod proxies;
 mod restarts;
 mod runs_out;
 mod services;
@@ -32,6 +33,7 @@ pub use checks::{Checked, Checks, Turn};
 pub use heal::successor;
 pub use history::{History, Past, remembered};
 pub use judge::{ASKED_TO, Certainty, Diagnosis, Incident, Warning, judge};
+pub use proxies::EXPOSED_PROXIES;
 pub use runs_out::NO_INODES;
 pub use signals::{
     Asks, Cell, Change, End, Failing, Jobs, Mistakes, Node, Peer, Record, Release, Series, Service,

@@ -109,6 +109,9 @@ pub struct Signals {
     pub deadlock: Vec<Waits>,
     /// Its clients of ZooKeeper's protocol.
     pub zookeeper: ZooKeeper,
+    /// Addresses beyond loopback at which proxies serve every service by name, if it leads.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub exposed_proxies: Vec<String>,
 }
 
 /// What clients of a node do wrong, those that do so most.

@@ -1,5 +1,6 @@
 //! A client's connection: what has moved on it, and when it has stood still for too long.
 
+use crate::listen::Audience;
 use crate::metrics::Front;
 use crate::settings::{Clock, Times, whole_ms};
 use std::io;
@@ -22,6 +23,8 @@ pub(crate) struct ClientSide {
     http2: bool,
     /// What the client has spoken: `http` or `https`.
     pub scheme: &'static str,
+    /// The kind of listener that accepted it.
+    pub audience: Audience,
     /// Requests that are open.
     open: AtomicU32,
     /// Those of them that wait for an instance, which has a limit of its own.
@@ -35,12 +38,19 @@ pub(crate) struct ClientSide {
 }
 
 impl ClientSide {
-    pub fn new(address: IpAddr, http2: bool, secure: bool, clock: Clock) -> Arc<ClientSide> {
+    pub fn new(
+        address: IpAddr,
+        http2: bool,
+        secure: bool,
+        audience: Audience,
+        clock: Clock,
+    ) -> Arc<ClientSide> {
         Arc::new(ClientSide {
             name: address.to_canonical().to_string(),
             scheme: if secure { "https" } else { "http" },
             clock,
             http2,
+            audience,
             open: AtomicU32::new(0),
             waiting: AtomicU32::new(0),
             moved: AtomicU64::new(clock.now().0),

@@ -11,6 +11,7 @@ use crate::settings::{Clock, Settings};
 use crate::traffic::Traffic;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use synod_client::{Client, Error, Instance};
@@ -49,6 +50,8 @@ pub struct Directory {
     /// The names with capitals among these, by what they are without: hosts have no case.
     capitalized: RwLock<BTreeMap<String, String>>,
     rules: RwLock<Arc<Rules>>,
+    /// Whether the routes have been read at least once.
+    has_rules: AtomicBool,
     /// Counts the tables.
     changed: watch::Sender<u64>,
     registry: Mutex<Registry>,
@@ -95,6 +98,7 @@ impl Directory {
             services: RwLock::default(),
             capitalized: RwLock::default(),
             rules: RwLock::default(),
+            has_rules: AtomicBool::new(false),
             changed: watch::Sender::new(first_index()),
             registry: Mutex::new(Registry::Unknown("the cluster was not heard of yet".into())),
         })
@@ -145,6 +149,7 @@ impl Directory {
             );
         }
         *self.rules.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(rules);
+        self.has_rules.store(true, Ordering::Release);
     }
 
     async fn watch(&self, client: &Client) {
@@ -347,6 +352,22 @@ impl Directory {
             Ok(_) => "by the beginning of its path".into(),
             Err(_) => "by what was known then".into(),
         }
+    }
+
+    /// Like [`Self::find`], but by routes alone.
+    pub(crate) fn find_routed(
+        &self,
+        host: Option<&str>,
+        path: &str,
+    ) -> Result<(Arc<Service>, usize), Refused> {
+        // Caches keep a 404, so it must not stand for "not known yet".
+        if !self.has_rules.load(Ordering::Acquire) {
+            return Err(Refused::no_table("the routes have not been read"));
+        }
+        let found = self.rules().find(without_port(host.unwrap_or_default()), path);
+        let (place, Route { service, prefix }) = found.ok_or_else(Refused::no_route)?;
+        let found = self.services().get(&service).cloned();
+        Ok((found.ok_or_else(|| Refused::no_service_behind(&place, &service))?, prefix))
     }
 
     /// The service that a request is for, and the length of the path's part that named it.

@@ -7,6 +7,7 @@ use crate::directory::{Directory, Registry};
 use crate::fields::Name;
 use crate::headers;
 use crate::http1::server::Connection;
+use crate::listen::Audience;
 use crate::message::{Request, Response};
 use crate::refusal::Refused;
 use crate::routing::Routing;
@@ -35,7 +36,7 @@ pub(crate) async fn exchange(
     let grpc = headers::is_grpc(&request);
     let mut open = directory.accounts.open(account_of(directory, &mut request));
     let account = &mut open.account;
-    let (service, answered) = match service_of(directory, &mut request).await {
+    let (service, answered) = match service_of(directory, client.audience, &mut request).await {
         Ok((service, prefix)) => {
             service.name.clone_into(&mut account.service);
             // The path of a call is the method's name, whole.
@@ -48,6 +49,10 @@ pub(crate) async fn exchange(
     };
     let (mut response, body) = answered.unwrap_or_else(|refused| {
         refused.words().clone_into(&mut account.refused);
+        let refused = match client.audience {
+            Audience::Internal => refused,
+            Audience::Public => refused.redacted(),
+        };
         refuse(directory, &refused, grpc)
     });
     if !response.fields.has(Name::RequestId) {
@@ -81,11 +86,16 @@ fn account_of(directory: &Directory, request: &mut Request) -> Account {
 /// The service that a request is for, and how much of its path has named that.
 async fn service_of(
     directory: &Directory,
+    audience: Audience,
     request: &mut Request,
 ) -> Result<(Arc<Service>, usize), Refused> {
     headers::check(request)?;
     headers::count_forward(request)?;
-    find(directory, request.fields.text(Name::Host), request.path()).await
+    let (host, path) = (request.fields.text(Name::Host), request.path());
+    match audience {
+        Audience::Internal => find(directory, host, path).await,
+        Audience::Public => directory.find_routed(host, path),
+    }
 }
 
 /// Where a request goes, and from whom.

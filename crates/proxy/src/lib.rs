@@ -9,6 +9,7 @@
 //! - Bodies are streamed both ways: what is held of one does not depend on its length.
 //! - Lengths and the chunked encoding are written anew in each direction, and headers that
 //!   concern one connection stay on it. So both sides agree on where a message ends.
+//! - A public listener reaches a service only through a route, and its own responses name none.
 //! - Without the registry the last table stays in use, and its age is shown.
 //!
 //! **Must not know**: consensus, the keyspace.

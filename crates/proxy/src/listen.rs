@@ -36,6 +36,15 @@ const ACCEPT_AGAIN: Duration = Duration::from_millis(50);
 /// How often connections to instances are looked at that nobody uses.
 const SWEEP_EVERY: Duration = Duration::from_secs(5);
 
+/// Whom a listener serves.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Audience {
+    /// Trusted clients, which may ask for any service by name and see the details of errors.
+    Internal,
+    /// Anybody: only routes are served, and errors name nothing.
+    Public,
+}
+
 /// A listener for clients, until it is dropped.
 pub struct Proxy {
     address: SocketAddr,
@@ -81,6 +90,25 @@ pub(crate) async fn accept(
 impl Proxy {
     /// Listens on `HOST:PORT`.
     pub async fn start(address: &str, directory: Arc<Directory>) -> io::Result<Proxy> {
+        Proxy::listen(address, directory, Audience::Internal).await
+    }
+
+    /// Listens on `HOST:PORT` for untrusted clients: it serves routes only, and its errors name no
+    /// service or instance.
+    pub async fn start_public(address: &str, directory: Arc<Directory>) -> io::Result<Proxy> {
+        if directory.settings.tcp || directory.settings.service.is_some() {
+            let why =
+                "a public listener serves routes, which a proxy for one service does not follow";
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+        }
+        Proxy::listen(address, directory, Audience::Public).await
+    }
+
+    async fn listen(
+        address: &str,
+        directory: Arc<Directory>,
+        audience: Audience,
+    ) -> io::Result<Proxy> {
         let (listener, address) = bind(address).await?;
         let free = Arc::new(Semaphore::new(CONNECTIONS_MAX as usize));
         let stopping = watch::Sender::new(false);
@@ -93,7 +121,7 @@ impl Proxy {
                     _ = stop.changed() => None,
                 };
                 let Some((stream, from, permit)) = accepted else { return };
-                let serving = serve(stream, from, services.clone(), stop.clone());
+                let serving = serve(stream, from, audience, services.clone(), stop.clone());
                 tokio::spawn(async move {
                     serving.await;
                     drop(permit);
@@ -134,6 +162,7 @@ impl Drop for Proxy {
 async fn serve(
     stream: TcpStream,
     from: SocketAddr,
+    audience: Audience,
     directory: Arc<Directory>,
     mut stop: watch::Receiver<bool>,
 ) {
@@ -168,7 +197,7 @@ async fn serve(
     };
     let Some((stream, http2)) = begun else { return front.malformed.inc() };
     let secure = directory.settings.tls.is_some();
-    let client = ClientSide::new(from.ip(), http2, secure, directory.clock);
+    let client = ClientSide::new(from.ip(), http2, secure, audience, directory.clock);
     if directory.settings.tcp {
         return carry(Watched { stream, client, front }, &directory).await;
     }

@@ -106,6 +106,17 @@ impl Refused {
         Refused::new(StatusCode::SERVICE_UNAVAILABLE, "destination_unavailable", words)
     }
 
+    /// No route matches a request to a public listener.
+    pub fn no_route() -> Refused {
+        let words = "no route matches, and a public listener serves routes only".into();
+        Refused::new(StatusCode::NOT_FOUND, "destination_not_found", words)
+    }
+
+    /// The same refusal for untrusted clients: its text says no more than its status.
+    pub fn redacted(self) -> Refused {
+        Refused { words: self.status.canonical_reason().unwrap_or("Error").into(), ..self }
+    }
+
     /// A route leads to a service that is not there.
     pub fn no_service_behind(route: &str, service: &str) -> Refused {
         let words = format!(

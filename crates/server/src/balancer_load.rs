@@ -2,8 +2,10 @@
 //! and an update goes back by its errors.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
-use synod_client::{Client, Error, SessionOptions};
+use synod_client::{Change, Client, Error, SessionOptions};
+use synod_diagnose::EXPOSED_PROXIES;
 use synod_jobs::{Answers, BalancerLoad, Latency};
 use synod_proxy::{Directory, Traffic};
 
@@ -117,12 +119,18 @@ fn differs(old: &BalancerLoad, new: &BalancerLoad) -> bool {
         || old.latency.values().zip(new.latency.values()).any(slower)
 }
 
-/// Tells it for as long as this is polled. `name`: where the proxy listens.
-pub(crate) async fn tell(client: &Client, directory: &Directory, name: &str) {
+/// Tells it for as long as this is polled. `name`: where the proxy listens. `exposed`: the address
+/// that `synod doctor` is to warn about.
+pub(crate) async fn tell(
+    client: &Client,
+    directory: &Directory,
+    name: &str,
+    exposed: Option<SocketAddr>,
+) {
     let mut counts = Counts::default();
     let mut refused = false;
     loop {
-        let pause = match live(client, directory, name, &mut counts).await {
+        let pause = match live(client, directory, name, exposed, &mut counts).await {
             Error::Refused(why) => {
                 if !std::mem::replace(&mut refused, true) {
                     tracing::warn!(
@@ -140,12 +148,27 @@ pub(crate) async fn tell(client: &Client, directory: &Directory, name: &str) {
 }
 
 /// The same for one session; why that came to its end.
-async fn live(client: &Client, directory: &Directory, name: &str, counts: &mut Counts) -> Error {
+async fn live(
+    client: &Client,
+    directory: &Directory,
+    name: &str,
+    exposed: Option<SocketAddr>,
+    counts: &mut Counts,
+) -> Error {
     let options = SessionOptions { ttl: TTL, ..SessionOptions::named(&format!("proxy {name}")) };
     let session = match client.open_session(options).await {
         Ok(session) => session,
         Err(e) => return e,
     };
+    if let Some(address) = exposed {
+        let key = format!("{EXPOSED_PROXIES}{}", session.id());
+        let put = Change::Put(key, address.to_string().into(), session.id());
+        match client.write_if(Vec::new(), vec![put], None).await {
+            // The proxy's user may still have the right to report its load.
+            Ok(_) | Err(Error::Refused(_)) => {}
+            Err(e) => return e,
+        }
+    }
     // What was counted without a session is of no known time.
     directory.traffic();
     let (mut told, mut counted) = (None, Instant::now());

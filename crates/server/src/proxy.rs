@@ -5,6 +5,7 @@ use crate::settings::Settings as NodeSettings;
 use crate::{Outcome, balancer_load, node, notify};
 use clap::Args;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,9 +29,12 @@ const AGENTS_END_WITHIN: Duration = Duration::from_secs(3);
 pub struct ProxyArgs {
     #[command(flatten)]
     members: MembersArgs,
-    /// Where it listens for clients
+    /// Where it listens for trusted clients, which can reach every service by its name
     #[arg(long, default_value = LISTEN, value_name = "HOST:PORT")]
     listen: String,
+    /// Where it listens for untrusted clients: only routes are served there, and errors name no service
+    #[arg(long, conflicts_with = "service", value_name = "HOST:PORT")]
+    public_listen: Option<String>,
     /// Send all requests to this service; otherwise the host (NAME or NAME.service.synod) or the
     /// beginning of the path (/NAME/) says which one is meant
     #[arg(long, value_name = "NAME")]
@@ -146,6 +150,7 @@ async fn serve(args: ProxyArgs) -> Outcome {
         protocols: if args.tcp { Vec::new() } else { vec!["h2", "http/1.1"] },
         ..TlsOptions::default()
     });
+    let serves_all = args.service.is_none();
     let directory = Directory::new(Settings {
         service: args.service,
         tcp: args.tcp,
@@ -174,11 +179,19 @@ async fn serve(args: ProxyArgs) -> Outcome {
     let registrar = registered.clone().map(|registered| registered as Arc<dyn Registrar>);
     let _pages = pages(args.pages.as_deref(), &directory, registrar).await?;
     let proxy = Proxy::start(&args.listen, directory.clone()).await.map_err(|e| e.to_string())?;
+    let public = public(args.public_listen.as_deref(), &directory).await?;
+    let exposed = exposed(proxy.address(), serves_all);
+    if let Some(address) = exposed {
+        tracing::warn!(
+            %address,
+            "whoever reaches this address reaches every service; use --public-listen for untrusted clients"
+        );
+    }
     tracing::info!(address = %proxy.address(), "ready to serve requests for services");
     notify::ready();
     tokio::select! {
         () = directory.follow(&client) => {}
-        () = balancer_load::tell(&client, &directory, &args.listen) => {}
+        () = balancer_load::tell(&client, &directory, &args.listen, exposed) => {}
         () = sweep => {}
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
@@ -188,9 +201,16 @@ async fn serve(args: ProxyArgs) -> Outcome {
     if let Some(registered) = registered {
         registered.stop();
     }
+    let stop_public = async {
+        match public {
+            Some(public) => public.stop().await,
+            None => true,
+        }
+    };
+    let stop_both = async { tokio::join!(proxy.stop(), stop_public) };
     // Who asks twice does not want to wait.
     let all_answered = tokio::select! {
-        answered = proxy.stop() => answered,
+        answered = stop_both => answered == (true, true),
         _ = terminate.recv() => false,
         _ = interrupt.recv() => false,
     };
@@ -202,6 +222,19 @@ async fn serve(args: ProxyArgs) -> Outcome {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     Ok(())
+}
+
+/// The address of the internal listener, if other machines can ask for any service there.
+fn exposed(address: SocketAddr, serves_all: bool) -> Option<SocketAddr> {
+    (serves_all && !address.ip().to_canonical().is_loopback()).then_some(address)
+}
+
+async fn public(wanted: Option<&str>, directory: &Arc<Directory>) -> Outcome<Option<Proxy>> {
+    let Some(address) = wanted else { return Ok(None) };
+    let public =
+        Proxy::start_public(address, directory.clone()).await.map_err(|e| e.to_string())?;
+    tracing::info!(address = %public.address(), "the public listener serves routes");
+    Ok(Some(public))
 }
 
 async fn names(wanted: Option<&str>, directory: &Arc<Directory>) -> Outcome<Option<Names>> {
@@ -234,6 +267,26 @@ async fn pages(
         Err(e) => {
             tracing::warn!(error = %e, "no metrics are shown; --pages HOST:PORT does it elsewhere");
             Ok(None)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listener_for_all_services_is_exposed_beyond_loopback() {
+        for (address, serves_all, is_exposed) in [
+            ("0.0.0.0:80", true, true),
+            ("[::]:80", true, true),
+            ("192.0.2.1:80", true, true),
+            ("192.0.2.1:80", false, false),
+            ("127.0.0.1:80", true, false),
+            ("[::ffff:127.0.0.1]:80", true, false),
+        ] {
+            let found = exposed(address.parse().expect("an address"), serves_all);
+            assert_eq!(found.is_some(), is_exposed, "{address}");
         }
     }
 }

@@ -6,6 +6,7 @@ mod found;
 mod framing;
 mod limits;
 mod lost;
+mod public;
 mod seen;
 mod tunnels;
 mod web;

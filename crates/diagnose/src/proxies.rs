@@ -1,0 +1,40 @@
+//! Proxies that let other machines reach every service.
+
+use crate::judge::{Warning, told};
+use crate::signals::Node;
+use std::collections::BTreeSet;
+
+/// The prefix of the keys in which such proxies keep their addresses, each bound to a session. It lies
+/// among the keys of jobs, where proxies already have the right to report their load.
+pub const EXPOSED_PROXIES: &str = "synod/job/exposed-proxy/";
+
+pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
+    let addresses: BTreeSet<&String> =
+        told(nodes).flat_map(|(_, signals)| &signals.exposed_proxies).collect();
+    let warning = |address: &String| {
+        Warning {
+        what: format!("Whoever reaches the proxy at {address} reaches every service, also those without a route"),
+        remedy: "give that address to `synod proxy --public-listen`, which serves routes only, and keep \
+                 `--listen` on loopback"
+            .into(),
+    }
+    };
+    addresses.into_iter().map(warning).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::signals::Signals;
+
+    #[test]
+    fn each_exposed_address_is_one_warning() {
+        let node = |exposed_proxies: Vec<String>| Node {
+            signals: Some(Signals { exposed_proxies, ..Signals::default() }),
+            ..Node::default()
+        };
+        assert!(warnings(&[node(Vec::new())]).is_empty());
+        let found = warnings(&[node(vec!["0.0.0.0:80".into(); 2])]);
+        assert!(found.len() == 1 && found[0].what.contains("0.0.0.0:80"), "{found:?}");
+    }
+}

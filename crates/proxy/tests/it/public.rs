@@ -1,0 +1,66 @@
+//! The public listener serves routes only, and names nothing.
+
+use crate::web::{Reply, Web, get, proxy, split, wire};
+use std::time::Duration;
+use synod_proxy::{Directory, Proxy, Settings, Times, route_key};
+
+fn set_routes(directory: &Directory, routes: &[(&str, &str)]) {
+    let mut pairs = Vec::new();
+    for (place, service) in routes {
+        pairs.push((route_key(place).expect("a place"), format!(r#"{{"service": "{service}"}}"#)));
+    }
+    directory.set_routes(pairs.iter().map(|(key, goal)| (key.as_bytes(), goal.as_bytes())));
+}
+
+#[tokio::test]
+async fn only_routes_are_served() {
+    let (site, billing) = (Web::plain("a").await, Web::plain("b").await);
+    let instances = vec![site.instance("site"), billing.instance("billing")];
+    let (internal, directory) = proxy(Settings::default(), instances).await;
+    let public = Proxy::start_public("127.0.0.1:0", directory.clone()).await.expect("a port");
+    let at = public.address();
+    assert_eq!(get(at, "www.example", "/").await.0, 503, "the routes are not known yet");
+    set_routes(&directory, &[("www.example", "site")]);
+    assert_eq!(get(at, "www.example", "/billing/").await, (200, "a".into()));
+    for (host, path) in [
+        ("billing", "/"),
+        ("billing.service.synod", "/"),
+        ("other", "/billing/"),
+        ("www.example", "http://billing/"),
+        ("other", "/"),
+        ("other", "/metrics"),
+        ("other", "/sd"),
+        ("other", "/v1/catalog/services"),
+    ] {
+        let answer = get(at, host, path).await;
+        assert_eq!(answer, (404, "synod proxy: Not Found\n".into()), "{host} {path}");
+    }
+    assert!(billing.seen().is_empty());
+    assert_eq!(get(internal.address(), "other", "/billing/").await, (200, "b".into()));
+}
+
+#[tokio::test]
+async fn errors_name_no_service_or_instance() {
+    let broken = Web::start("hidden-instance", |_| Reply::Close).await;
+    let times = Times { wait: Duration::from_millis(10), ..Times::default() };
+    let instances = vec![broken.instance("hidden-broken"), broken.exclusive("hidden-passive", 0)];
+    let (internal, directory) = proxy(Settings { times, ..Settings::default() }, instances).await;
+    let public = Proxy::start_public("127.0.0.1:0", directory.clone()).await.expect("a port");
+    set_routes(
+        &directory,
+        &[("a", "hidden-broken"), ("b", "hidden-passive"), ("c", "hidden-gone")],
+    );
+    for (host, status) in [("a", 502), ("b", 503), ("c", 503), ("d", 404)] {
+        let request = format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
+        let answer = wire(public.address(), &request).await;
+        assert_eq!(split(&answer).0, status, "{answer}");
+        assert!(!answer.contains("hidden") && !answer.contains("127.0.0.1"), "{answer}");
+        assert!(wire(internal.address(), &request).await.contains("hidden"), "{host}");
+    }
+}
+
+#[tokio::test]
+async fn a_proxy_for_one_service_has_no_public_listener() {
+    let directory = Directory::new(Settings { service: Some("db".into()), ..Settings::default() });
+    assert!(Proxy::start_public("127.0.0.1:0", directory).await.is_err());
+}
