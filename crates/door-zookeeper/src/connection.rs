@@ -7,6 +7,8 @@ use crate::auth;
 use crate::budget::{AUTH_BYTES, AUTH_IDS, EXPANDED_BYTES, Limit};
 use crate::follow::Told;
 use crate::jute::Put;
+use crate::metrics;
+use crate::rights::{self, Target};
 use crate::server::Inner;
 use crate::troubles::Trouble;
 use crate::watches::Client;
@@ -17,9 +19,8 @@ use std::future::pending;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_mvcc::{Acl, AuthId, NewZnode, ZnodeOp};
+use synod_mvcc::{Acl, AuthId, NewZnode, ZnodeError, ZnodeOp};
 use synod_net::Stream;
-use synod_services::access::Need;
 use synod_services::znode::{self, Session, Tree};
 use synod_services::{Error, Kind, access};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -103,9 +104,9 @@ pub async fn serve(server: &Arc<Inner>, stream: Stream) -> io::Result<()> {
     let Some(session) = session(server, &mut wire, &hello, &ids).await? else { return Ok(()) };
     let (client, hears) = server.follow.enter(session);
     let (beat, waiting) = (Beat::new(session), VecDeque::new());
-    let held = None;
+    let (held, operation) = (None, "connect");
     let mut connection =
-        Connection { server, wire, session, ids, client, hears, held, beat, waiting };
+        Connection { server, wire, session, ids, client, operation, hears, held, beat, waiting };
     let served = match znode::is_own(&server.cell, &session) {
         Ok(true) => connection.run().await,
         // Another connection took it over before this one was known.
@@ -136,8 +137,7 @@ async fn begin(server: &Inner, wire: &mut Wire) -> io::Result<Option<Bytes>> {
 /// By which ids whoever the present task works for is known before he shows any.
 fn ids(server: &Inner) -> Vec<AuthId> {
     let mut ids: Vec<AuthId> = access::from().map(auth::from).into_iter().collect();
-    let users = server.cell.users();
-    if users.enabled && access::admits(&users, &access::who(), Need::Root).is_ok() {
+    if rights::is_super(&server.cell.users()) {
         ids.push(AuthId::SUPER);
     }
     ids
@@ -255,6 +255,8 @@ pub struct Connection<'d> {
     /// By which the client is known.
     pub ids: Vec<AuthId>,
     pub client: Client,
+    /// The read that is being answered, for the audit log.
+    pub operation: &'static str,
     hears: UnboundedReceiver<Told>,
     /// What was heard and is newer than the last answer.
     held: Option<Told>,
@@ -267,6 +269,7 @@ struct Asked {
     xid: i32,
     /// What each operation answers, and whether it only checks.
     shapes: Vec<(Shape, bool)>,
+    targets: Vec<Target>,
     multi: bool,
 }
 
@@ -280,12 +283,12 @@ enum Then {
 impl Connection<'_> {
     async fn run(&mut self) -> io::Result<()> {
         let mut changes = self.server.cell.changes();
-        // Each request is checked by itself from here on.
-        changes.mark_unchanged();
         loop {
+            self.check_user()?;
             self.take_messages()?;
             while !self.waiting.is_empty() {
                 self.send_backlog().await?;
+                self.check_user()?;
                 let then = self.answer_next().await?;
                 self.wire.flush().await?;
                 if then == Then::End {
@@ -304,8 +307,7 @@ impl Connection<'_> {
                 told = self.hears.recv() => told,
                 () = self.beat.lost() => return Ok(()),
                 () = self.server.counts.left() => return Ok(()),
-                // Somebody may have lost a right: the client comes again, and shows what it may.
-                Ok(()) = changes.changed(), if self.server.cell.users().enabled => return Ok(()),
+                Ok(()) = changes.changed() => continue,
             };
             let Some(told) = told else { return Ok(()) };
             self.held = Some(told);
@@ -327,6 +329,7 @@ impl Connection<'_> {
     fn tell(&mut self, told: Told) -> io::Result<()> {
         match told {
             Told::News(news, revision, acl, _room) => {
+                self.check_user()?;
                 if self.may_read(&news.path, &acl) {
                     answer::event(&mut self.wire.goes, &news, revision);
                 }
@@ -402,6 +405,7 @@ impl Connection<'_> {
             return self.answer_writes().await;
         }
         let Some(Request { xid, ask }) = self.waiting.pop_front() else { return Ok(Then::Go) };
+        self.operation = metrics::name(&ask);
         match ask {
             Ask::Ping => self.bare(xid, 0)?,
             Ask::Close => return self.close(xid).await,
@@ -524,10 +528,11 @@ impl Connection<'_> {
                 }
             };
             bytes += ops.iter().map(|(op, _)| size(op)).sum::<usize>();
+            let targets = ops.iter().map(|(op, _)| Target::of(op)).collect();
             let checks = |op: &ZnodeOp| matches!(op, ZnodeOp::Check { .. });
             let (shapes, ops) =
                 ops.into_iter().map(|(op, shape)| ((shape, checks(&op)), op)).unzip();
-            asked.push(Asked { xid, shapes, multi });
+            asked.push(Asked { xid, shapes, targets, multi });
             requests.push(ops);
         }
         let apart = if requests.len() > 1 { requests.clone() } else { Vec::new() };
@@ -538,13 +543,13 @@ impl Connection<'_> {
                 for (one, request) in asked.iter().zip(apart) {
                     match self.write(vec![request]).await? {
                         Ok(answers) => self.written(std::slice::from_ref(one), &answers).await?,
-                        Err(error) => self.bare(one.xid, error)?,
+                        Err(error) => self.not_written(one, error)?,
                     }
                 }
             }
             Err(error) => {
                 for one in &asked {
-                    self.bare(one.xid, error)?;
+                    self.not_written(one, error)?;
                 }
             }
         }
@@ -569,12 +574,25 @@ impl Connection<'_> {
         }
     }
 
+    /// Answers a request that was refused as a whole.
+    fn not_written(&mut self, asked: &Asked, error: i32) -> io::Result<()> {
+        if error == code::NO_AUTH {
+            self.audit_forbidden(&asked.targets);
+        }
+        self.bare(asked.xid, error)
+    }
+
     async fn written(
         &mut self,
         asked: &[Asked],
         answers: &[synod_mvcc::ZnodeAnswer],
     ) -> io::Result<()> {
-        for (Asked { xid, shapes, multi }, answer) in asked.iter().zip(answers) {
+        for (Asked { xid, shapes, targets, multi }, answer) in asked.iter().zip(answers) {
+            if let Err((culprit, ZnodeError::NoAuth)) = &answer.done
+                && let Some(target) = targets.get(*culprit)
+            {
+                target.audit();
+            }
             self.catch_up(answer.revision).await?;
             answer::written(&mut self.wire.goes, *xid, answer, shapes, *multi);
         }

@@ -35,7 +35,8 @@ pub struct Metrics {
     requests: Mutex<BTreeMap<&'static str, u64>>,
 }
 
-fn name(ask: &Ask) -> &'static str {
+/// The name of an operation in ZooKeeper's documents.
+pub fn name(ask: &Ask) -> &'static str {
     match ask {
         Ask::Ping => "ping",
         Ask::Close => "closeSession",

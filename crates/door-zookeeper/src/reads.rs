@@ -8,6 +8,7 @@ use crate::budget::{
 };
 use crate::connection::{Connection, broken, failed};
 use crate::jute::Put;
+use crate::rights::audit_refusal;
 use crate::watches::{Change, Mode, News, Of};
 use crate::{auth, server::Inner};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -63,6 +64,12 @@ impl Connection<'_> {
         }
     }
 
+    /// Audits the refusal of the present read, and returns its error code.
+    fn deny(&self, path: &[u8]) -> i32 {
+        audit_refusal(self.operation, path);
+        code::NO_AUTH
+    }
+
     /// The node, if there is one, or the code for who may do none of these things with it.
     async fn look(
         &self,
@@ -77,10 +84,10 @@ impl Connection<'_> {
         }
         match tree.node(path).await {
             Err(e) if matches!(e.kind(), Kind::PermissionDenied | Kind::Unauthenticated) => {
-                Ok(Err(code::NO_AUTH))
+                Ok(Err(self.deny(path)))
             }
             Ok(Some(node)) if perms != 0 && !node.acl.allows(&self.ids, perms) => {
-                Ok(Err(code::NO_AUTH))
+                Ok(Err(self.deny(path)))
             }
             found => found.map(Ok).map_err(failed),
         }
@@ -189,7 +196,7 @@ impl Connection<'_> {
             (Ask::CountBelow { .. }, Some(_))
                 if !znode::may_read_below(&self.server.cell, path) =>
             {
-                return self.bare(xid, code::NO_AUTH);
+                return self.bare(xid, self.deny(path));
             }
             (Ask::CountBelow { .. }, Some(_)) => {
                 below = tree.count_below(path).await.map_err(failed)?

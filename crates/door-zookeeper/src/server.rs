@@ -4,6 +4,7 @@ use crate::budget::LARGE_RESPONSES;
 use crate::connection;
 use crate::follow::Follow;
 use crate::metrics::Metrics;
+use crate::rights;
 use crate::troubles::{Trouble, Troubles};
 use std::io;
 use std::net::SocketAddr;
@@ -11,10 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use synod_http::{Counts, Listen};
 use synod_metrics::Page;
-use synod_mvcc::Users;
 use synod_net::Tls;
 use synod_services::Keyspace;
-use synod_services::access::{Asker, Need, Who, admits, asked_by};
+use synod_services::access::{Asker, Who, asked_by, at_once};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -145,13 +145,6 @@ async fn accept(server: Arc<Inner>, listener: TcpListener, tls: Option<Arc<Tls>>
     }
 }
 
-/// Whoever has shown this name, if he may ask at all.
-fn asker(users: &Users, name: Option<Arc<str>>, address: SocketAddr) -> Option<Asker> {
-    let who = Who::certified(name);
-    let may = !users.enabled || admits(users, &who, Need::User).is_ok();
-    may.then(|| Asker::new(who, Some(address.ip())))
-}
-
 async fn serve(
     server: &Arc<Inner>,
     stream: TcpStream,
@@ -165,11 +158,11 @@ async fn serve(
         None => (synod_net::Stream::Plain(stream), synod_net::PeerCertificate::default()),
         Some(tls) => tls.accept(stream).await?,
     };
-    let users = server.cell.users();
-    let Some(asker) = asker(&users, shown.name.clone(), address) else {
+    let asker = Asker::new(Who::certified(shown.name.clone()), Some(address.ip()));
+    if !at_once(&asker, || rights::admit(&server.cell.users())) {
         server.troubles.note(address.ip(), Trouble::Unknown);
         return Ok(());
-    };
+    }
     let revoked = async {
         match &tls {
             Some(tls) => tls.revoked(&shown).await,

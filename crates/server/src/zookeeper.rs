@@ -8,9 +8,9 @@ use synod_diagnose::ZooKeeper;
 use synod_door_zookeeper::{Limits, Server, Trouble};
 use synod_http::{Body, Caller, Front, Listen, Need, Request, only_reads, respond};
 use synod_mvcc::{AclEntry, perms};
-use synod_services::access::{Asker, admits, asked_by, who};
+use synod_services::access::{Asker, admits, asked_by, from, who};
 use synod_services::znode::Tree;
-use synod_services::{Keyspace, Kind};
+use synod_services::{Keyspace, Kind, audit};
 
 /// Of a node, the page shows so many children, and so many bytes of its data.
 const CHILDREN_MAX: usize = 500;
@@ -69,6 +69,7 @@ async fn page(cell: Keyspace, path: String) -> Response<Body> {
         Ok(Some(found)) => respond(StatusCode::OK, "application/json", found.to_string()),
         Ok(None) => refuse(StatusCode::NOT_FOUND, format!("there is no node {path:?}")),
         Err(e) if e.kind() == Kind::PermissionDenied => {
+            audit::refused(&who(), from(), "/synod/zookeeper", path.as_bytes(), "PermissionDenied");
             refuse(StatusCode::FORBIDDEN, e.to_string())
         }
         Err(e) => refuse(StatusCode::SERVICE_UNAVAILABLE, e.to_string()),

@@ -555,3 +555,47 @@ fn watches_on_too_many_bytes_of_paths_end_the_connection() {
     assert!(client.hear().is_none());
     assert_eq!(Client::connect(&at, 0, &[0; 16]).call(add_watch("/", true)).0, 0);
 }
+
+#[test]
+fn open_connections_follow_their_own_user_only() {
+    let node = SecureNode::start();
+    node.admin("user grant-role guest root");
+    let [mut root, mut ann, mut guest] = ["root", "ann", "guest"].map(|user| node.connect(user));
+    assert_eq!(ann.call(create(1, "/app", 0)).0, 0);
+    assert_eq!(ann.call(add_watch("/app", false)).0, 0);
+
+    node.admin("user add stranger --no-password");
+    node.admin("user revoke-role guest root");
+    assert!(guest.hear().is_none(), "the exemption from ACLs ends with the connection");
+    // The server has noticed both changes by now.
+    assert_eq!(root.call(set_data("/app", "1")).0, 0);
+    assert_eq!(ann.events(), ["/app"]);
+
+    node.admin("user revoke-role ann app");
+    assert_eq!(root.call(set_data("/app", "2")).0, 0);
+    assert_eq!(ann.events(), [""; 0]);
+    assert_eq!(ann.call(get_data("/app")).0, NO_AUTH);
+    node.admin("user delete ann");
+    assert!(ann.hear().is_none());
+    wait_until("the connection is refused", || node.log().contains("ZooKeeper/connect"));
+}
+
+#[test]
+fn refusals_by_roles_and_acls_are_audited() {
+    let node = SecureNode::start();
+    let [mut root, mut ann] = ["root", "ann"].map(|user| node.connect(user));
+    assert_eq!(root.call(add_auth("owner:secret")).0, 0);
+    assert_eq!(root.call(create_private("/app")).0, 0);
+    for (request, operation, path) in [
+        (get_data("/other"), "getData", "/other"),
+        (get_data("/app"), "getData", "/app"),
+        (set_data("/app", "new"), "setData", "/app"),
+        (batch(14, [create(1, "/app2", 0), create(1, "/other", 0)]), "create", "/other"),
+    ] {
+        assert_eq!(ann.call(request).0, NO_AUTH, "{operation} {path}");
+        let parts = ["synod::audit", "\"ann\"", "ZooKeeper/", operation, path];
+        wait_until("the refusal is audited", || {
+            node.log().lines().any(|line| parts.iter().all(|part| line.contains(*part)))
+        });
+    }
+}
