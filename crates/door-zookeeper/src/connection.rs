@@ -4,8 +4,11 @@
 use crate::answer;
 use crate::ask::{self, Ask, Hello, Request, Shape, code, never};
 use crate::auth;
+use crate::budget::{AUTH_BYTES, AUTH_IDS, EXPANDED_BYTES, Limit};
 use crate::follow::Told;
 use crate::jute::Put;
+use crate::metrics;
+use crate::rights::{self, Target};
 use crate::server::Inner;
 use crate::troubles::Trouble;
 use crate::watches::Client;
@@ -16,12 +19,12 @@ use std::future::pending;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_mvcc::{Acl, AuthId, NewZnode, ZnodeOp, perms};
+use synod_mvcc::{Acl, AuthId, NewZnode, ZnodeError, ZnodeOp};
 use synod_net::Stream;
-use synod_services::access::Need;
 use synod_services::znode::{self, Session, Tree};
 use synod_services::{Error, Kind, access};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -45,6 +48,8 @@ pub struct Wire {
     stream: Stream,
     came: BytesMut,
     pub goes: BytesMut,
+    /// Held from before a large response is built until it is sent.
+    pub large_response: Option<OwnedSemaphorePermit>,
     message_bytes: usize,
     patience: Duration,
 }
@@ -83,6 +88,7 @@ impl Wire {
             }
             timeout(self.patience, self.stream.flush()).await??;
         }
+        self.large_response = None;
         Ok(())
     }
 }
@@ -91,16 +97,16 @@ impl Wire {
 pub async fn serve(server: &Arc<Inner>, stream: Stream) -> io::Result<()> {
     let (message_bytes, patience) = (server.limits.message_bytes, server.limits.patience);
     let (came, goes) = (BytesMut::new(), BytesMut::new());
-    let mut wire = Wire { stream, came, goes, message_bytes, patience };
+    let mut wire = Wire { stream, came, goes, large_response: None, message_bytes, patience };
     let Some(hello) = timeout(patience, begin(server, &mut wire)).await?? else { return Ok(()) };
     let hello = ask::hello(hello).map_err(|_| broken("the first message is malformed"))?;
     let ids = ids(server);
     let Some(session) = session(server, &mut wire, &hello, &ids).await? else { return Ok(()) };
     let (client, hears) = server.follow.enter(session);
     let (beat, waiting) = (Beat::new(session), VecDeque::new());
-    let held = None;
+    let (held, operation) = (None, "connect");
     let mut connection =
-        Connection { server, wire, session, ids, client, hears, held, beat, waiting };
+        Connection { server, wire, session, ids, client, operation, hears, held, beat, waiting };
     let served = match znode::is_own(&server.cell, &session) {
         Ok(true) => connection.run().await,
         // Another connection took it over before this one was known.
@@ -131,8 +137,7 @@ async fn begin(server: &Inner, wire: &mut Wire) -> io::Result<Option<Bytes>> {
 /// By which ids whoever the present task works for is known before he shows any.
 fn ids(server: &Inner) -> Vec<AuthId> {
     let mut ids: Vec<AuthId> = access::from().map(auth::from).into_iter().collect();
-    let users = server.cell.users();
-    if users.enabled && access::admits(&users, &access::who(), Need::Root).is_ok() {
+    if rights::is_super(&server.cell.users()) {
         ids.push(AuthId::SUPER);
     }
     ids
@@ -250,6 +255,8 @@ pub struct Connection<'d> {
     /// By which the client is known.
     pub ids: Vec<AuthId>,
     pub client: Client,
+    /// The read that is being answered, for the audit log.
+    pub operation: &'static str,
     hears: UnboundedReceiver<Told>,
     /// What was heard and is newer than the last answer.
     held: Option<Told>,
@@ -262,6 +269,7 @@ struct Asked {
     xid: i32,
     /// What each operation answers, and whether it only checks.
     shapes: Vec<(Shape, bool)>,
+    targets: Vec<Target>,
     multi: bool,
 }
 
@@ -275,11 +283,12 @@ enum Then {
 impl Connection<'_> {
     async fn run(&mut self) -> io::Result<()> {
         let mut changes = self.server.cell.changes();
-        // Each request is checked by itself from here on.
-        changes.mark_unchanged();
         loop {
+            self.check_user()?;
             self.take_messages()?;
             while !self.waiting.is_empty() {
+                self.send_backlog().await?;
+                self.check_user()?;
                 let then = self.answer_next().await?;
                 self.wire.flush().await?;
                 if then == Then::End {
@@ -287,7 +296,7 @@ impl Connection<'_> {
                 }
                 self.take_messages()?;
             }
-            self.hear(i64::MAX)?;
+            self.hear_some(i64::MAX, KEPT_MAX)?;
             self.wire.flush().await?;
             let told = tokio::select! {
                 came = self.wire.fill() => {
@@ -298,8 +307,7 @@ impl Connection<'_> {
                 told = self.hears.recv() => told,
                 () = self.beat.lost() => return Ok(()),
                 () = self.server.counts.left() => return Ok(()),
-                // Somebody may have lost a right: the client comes again, and shows what it may.
-                Ok(()) = changes.changed(), if self.server.cell.users().enabled => return Ok(()),
+                Ok(()) = changes.changed() => continue,
             };
             let Some(told) = told else { return Ok(()) };
             self.held = Some(told);
@@ -320,8 +328,9 @@ impl Connection<'_> {
     /// An error: the session is over.
     fn tell(&mut self, told: Told) -> io::Result<()> {
         match told {
-            Told::News(news, revision, acl) => {
-                if acl.allows(&self.ids, perms::READ) {
+            Told::News(news, revision, acl, _room) => {
+                self.check_user()?;
+                if self.may_read(&news.path, &acl) {
                     answer::event(&mut self.wire.goes, &news, revision);
                 }
                 Ok(())
@@ -333,12 +342,30 @@ impl Connection<'_> {
     /// Sends what was told of revisions up to this one. What is newer comes behind the next answer: a
     /// client knows of a watch from the answer on.
     pub fn hear(&mut self, until: i64) -> io::Result<()> {
+        self.hear_some(until, usize::MAX).map(drop)
+    }
+
+    /// Like [`Self::hear`], but stops when so many bytes wait to be sent. Returns whether it stopped
+    /// for that reason.
+    fn hear_some(&mut self, until: i64, bytes_max: usize) -> io::Result<bool> {
         while let Some(told) = self.held.take().or_else(|| self.hears.try_recv().ok()) {
-            if matches!(told, Told::News(_, revision, _) if revision > until) {
+            if matches!(told, Told::News(_, revision, ..) if revision > until) {
                 self.held = Some(told);
                 break;
             }
             self.tell(told)?;
+            if self.wire.goes.len() >= bytes_max {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Sends queued events in pieces, so that they are not all copied in front of the next response.
+    async fn send_backlog(&mut self) -> io::Result<()> {
+        let until = self.server.follow.told();
+        while self.hear_some(until, KEPT_MAX)? {
+            self.wire.flush().await?;
         }
         Ok(())
     }
@@ -367,11 +394,18 @@ impl Connection<'_> {
         self.reply(xid, error, |_| {})
     }
 
+    /// Refuses a request that exceeds a limit. The connection stays open.
+    pub fn refuse(&mut self, xid: i32, limit: Limit) -> io::Result<()> {
+        limit.report();
+        self.bare(xid, code::BAD_ARGUMENTS)
+    }
+
     async fn answer_next(&mut self) -> io::Result<Then> {
         if matches!(self.waiting.front(), Some(Request { ask: Ask::Write { .. }, .. })) {
             return self.answer_writes().await;
         }
         let Some(Request { xid, ask }) = self.waiting.pop_front() else { return Ok(Then::Go) };
+        self.operation = metrics::name(&ask);
         match ask {
             Ask::Ping => self.bare(xid, 0)?,
             Ask::Close => return self.close(xid).await,
@@ -390,6 +424,7 @@ impl Connection<'_> {
                 self.bare(xid, error)?;
             }
             Ask::Wrong(error) => self.bare(xid, error)?,
+            Ask::TooLarge(limit) => self.refuse(xid, limit)?,
             Ask::Auth { scheme, proof } => return self.authenticate(xid, &scheme, &proof).await,
             read => self.answer_read(xid, read).await?,
         }
@@ -404,7 +439,16 @@ impl Connection<'_> {
 
     /// The client is known by one more id from now on, wherever its requests are decided.
     async fn authenticate(&mut self, xid: i32, scheme: &[u8], proof: &[u8]) -> io::Result<Then> {
-        match auth::shown(scheme, proof) {
+        let shown = auth::shown(scheme, proof);
+        let others =
+            self.ids.iter().filter(|id| id.scheme == "digest" && Some(*id) != shown.as_ref());
+        let count = others.count() + usize::from(shown.is_some());
+        if let Err(limit) = AUTH_BYTES.check(proof.len()).and(AUTH_IDS.check(count)) {
+            limit.report();
+            self.bare(xid, code::AUTH_FAILED)?;
+            return Ok(Then::End);
+        }
+        match shown {
             Some(id) if self.ids.contains(&id) => {}
             Some(id) => {
                 self.ids.push(id);
@@ -434,7 +478,10 @@ impl Connection<'_> {
         else {
             return (op, shape);
         };
-        match auth::meant(acl, &self.ids) {
+        let fits = |acl: &Acl| auth::check_size(acl).map_err(Limit::report).is_ok();
+        // Before, because expanding takes quadratic time; and after, because `auth` entries multiply.
+        let meant = if fits(acl) { auth::meant(acl, &self.ids) } else { None };
+        match meant.filter(fits) {
             Some(meant) => {
                 *acl = meant;
                 (op, shape)
@@ -443,27 +490,49 @@ impl Connection<'_> {
         }
     }
 
+    /// Expands the ACLs of a request, unless that makes it too large.
+    fn expand(&self, ops: Vec<(ZnodeOp, Shape)>) -> Result<Vec<(ZnodeOp, Shape)>, Limit> {
+        let (mut expanded, mut bytes) = (Vec::with_capacity(ops.len()), 0);
+        for op in ops {
+            let (op, shape) = self.meant(op);
+            bytes += size(&op);
+            EXPANDED_BYTES.check(bytes)?;
+            expanded.push((op, shape));
+        }
+        Ok(expanded)
+    }
+
     /// Has those at the front that write agreed on together.
     async fn answer_writes(&mut self) -> io::Result<Then> {
         let (mut asked, mut requests) = (Vec::new(), Vec::new());
         let (mut count, mut bytes) = (0, 0);
         while let Some(Request { ask: Ask::Write { ops, .. }, .. }) = self.waiting.front() {
             count += ops.len();
-            bytes += ops.iter().map(|(op, _)| size(op)).sum::<usize>();
-            if !requests.is_empty() && (count > TOGETHER_MAX || bytes > TOGETHER_BYTES) {
+            let next = ops.iter().map(|(op, _)| size(op)).sum::<usize>();
+            if !requests.is_empty() && (count > TOGETHER_MAX || bytes + next > TOGETHER_BYTES) {
                 break;
             }
             let Some(Request { xid, ask: Ask::Write { ops, multi } }) = self.waiting.pop_front()
             else {
                 break;
             };
+            let ops = match self.expand(ops) {
+                Ok(ops) => ops,
+                Err(limit) if requests.is_empty() => {
+                    return self.refuse(xid, limit).map(|()| Then::Go);
+                }
+                Err(limit) => {
+                    // The requests before it are answered first.
+                    self.waiting.push_front(Request { xid, ask: Ask::TooLarge(limit) });
+                    break;
+                }
+            };
+            bytes += ops.iter().map(|(op, _)| size(op)).sum::<usize>();
+            let targets = ops.iter().map(|(op, _)| Target::of(op)).collect();
             let checks = |op: &ZnodeOp| matches!(op, ZnodeOp::Check { .. });
-            let meant = ops.into_iter().map(|op| {
-                let (op, shape) = self.meant(op);
-                ((shape, checks(&op)), op)
-            });
-            let (shapes, ops) = meant.unzip();
-            asked.push(Asked { xid, shapes, multi });
+            let (shapes, ops) =
+                ops.into_iter().map(|(op, shape)| ((shape, checks(&op)), op)).unzip();
+            asked.push(Asked { xid, shapes, targets, multi });
             requests.push(ops);
         }
         let apart = if requests.len() > 1 { requests.clone() } else { Vec::new() };
@@ -474,13 +543,13 @@ impl Connection<'_> {
                 for (one, request) in asked.iter().zip(apart) {
                     match self.write(vec![request]).await? {
                         Ok(answers) => self.written(std::slice::from_ref(one), &answers).await?,
-                        Err(error) => self.bare(one.xid, error)?,
+                        Err(error) => self.not_written(one, error)?,
                     }
                 }
             }
             Err(error) => {
                 for one in &asked {
-                    self.bare(one.xid, error)?;
+                    self.not_written(one, error)?;
                 }
             }
         }
@@ -505,12 +574,25 @@ impl Connection<'_> {
         }
     }
 
+    /// Answers a request that was refused as a whole.
+    fn not_written(&mut self, asked: &Asked, error: i32) -> io::Result<()> {
+        if error == code::NO_AUTH {
+            self.audit_forbidden(&asked.targets);
+        }
+        self.bare(asked.xid, error)
+    }
+
     async fn written(
         &mut self,
         asked: &[Asked],
         answers: &[synod_mvcc::ZnodeAnswer],
     ) -> io::Result<()> {
-        for (Asked { xid, shapes, multi }, answer) in asked.iter().zip(answers) {
+        for (Asked { xid, shapes, targets, multi }, answer) in asked.iter().zip(answers) {
+            if let Err((culprit, ZnodeError::NoAuth)) = &answer.done
+                && let Some(target) = targets.get(*culprit)
+            {
+                target.audit();
+            }
             self.catch_up(answer.revision).await?;
             answer::written(&mut self.wire.goes, *xid, answer, shapes, *multi);
         }
@@ -520,15 +602,11 @@ impl Connection<'_> {
 
 /// Bytes of an operation in a command, about.
 fn size(op: &ZnodeOp) -> usize {
-    let of_acl = |acl: &Acl| {
-        let entry = |entry: &synod_mvcc::AclEntry| entry.to.scheme.len() + entry.to.id.len() + 8;
-        acl.0.iter().map(entry).sum::<usize>()
-    };
     let of_data = |data: &Option<Bytes>| data.as_ref().map_or(0, Bytes::len);
     let (path, more) = match op {
-        ZnodeOp::Create(new) => (&new.path, of_data(&new.data) + of_acl(&new.acl)),
+        ZnodeOp::Create(new) => (&new.path, of_data(&new.data) + auth::acl_bytes(&new.acl)),
         ZnodeOp::Set { path, data, .. } => (path, of_data(data)),
-        ZnodeOp::SetAcl { path, acl, .. } => (path, of_acl(acl)),
+        ZnodeOp::SetAcl { path, acl, .. } => (path, auth::acl_bytes(acl)),
         ZnodeOp::Delete { path, .. } | ZnodeOp::Check { path, .. } | ZnodeOp::Clear { path } => {
             (path, 0)
         }

@@ -1,8 +1,10 @@
 //! The server: its listeners, and what all connections share.
 
+use crate::budget::LARGE_RESPONSES;
 use crate::connection;
 use crate::follow::Follow;
 use crate::metrics::Metrics;
+use crate::rights;
 use crate::troubles::{Trouble, Troubles};
 use std::io;
 use std::net::SocketAddr;
@@ -10,11 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use synod_http::{Counts, Listen};
 use synod_metrics::Page;
-use synod_mvcc::Users;
 use synod_net::Tls;
 use synod_services::Keyspace;
-use synod_services::access::{Asker, Need, Who, admits, asked_by};
+use synod_services::access::{Asker, Who, asked_by, at_once};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 /// After a failure to accept.
@@ -54,6 +56,8 @@ pub struct Inner {
     pub troubles: Troubles,
     pub limits: Limits,
     pub counts: Arc<Counts>,
+    /// One permit for each large response that may be built or wait for its client.
+    pub large_responses: Arc<Semaphore>,
 }
 
 impl Inner {
@@ -80,7 +84,9 @@ impl Server {
     ) -> io::Result<Server> {
         let follow = Follow::new(cell.handle().feed().newest(), limits.watches);
         let (metrics, troubles) = Default::default();
-        let inner = Arc::new(Inner { cell, follow, metrics, troubles, limits, counts });
+        let large_responses = Arc::new(Semaphore::new(LARGE_RESPONSES.max));
+        let inner =
+            Arc::new(Inner { cell, follow, metrics, troubles, limits, counts, large_responses });
         let mut tasks = JoinSet::new();
         for listen in listening {
             let listener = TcpListener::bind(listen.address).await.map_err(|e| {
@@ -139,13 +145,6 @@ async fn accept(server: Arc<Inner>, listener: TcpListener, tls: Option<Arc<Tls>>
     }
 }
 
-/// Whoever has shown this name, if he may ask at all.
-fn asker(users: &Users, name: Option<Arc<str>>, address: SocketAddr) -> Option<Asker> {
-    let who = Who::certified(name);
-    let may = !users.enabled || admits(users, &who, Need::User).is_ok();
-    may.then(|| Asker::new(who, Some(address.ip())))
-}
-
 async fn serve(
     server: &Arc<Inner>,
     stream: TcpStream,
@@ -159,11 +158,11 @@ async fn serve(
         None => (synod_net::Stream::Plain(stream), synod_net::PeerCertificate::default()),
         Some(tls) => tls.accept(stream).await?,
     };
-    let users = server.cell.users();
-    let Some(asker) = asker(&users, shown.name.clone(), address) else {
+    let asker = Asker::new(Who::certified(shown.name.clone()), Some(address.ip()));
+    if !at_once(&asker, || rights::admit(&server.cell.users())) {
         server.troubles.note(address.ip(), Trouble::Unknown);
         return Ok(());
-    };
+    }
     let revoked = async {
         match &tls {
             Some(tls) => tls.revoked(&shown).await,

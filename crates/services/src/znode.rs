@@ -6,6 +6,7 @@
 //! **Rights**: a path is read and written by whoever may do so with the key
 //! `synod/zookeeper/PATH`, which holds nothing.
 
+use crate::access::{Who, who};
 use crate::delegation::Needs;
 use crate::lease::{grant, patience, random_id, renew_together, revoke};
 use crate::{Error, Keyspace, Kind, Result, unix_ms};
@@ -13,6 +14,7 @@ use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use std::sync::Arc;
 use std::time::Duration;
+use synod_coord::prefix_range;
 use synod_coord::txn::{change_if, one, put, written_at};
 use synod_host::{Handle, HostView};
 use synod_mvcc::{
@@ -26,6 +28,9 @@ use synod_mvcc::{
 const RIGHTS: &str = "synod/zookeeper";
 /// A client is heard so much longer than it was promised, as part of that: its renewals wait for others.
 const GRACE_PART: u64 = 8;
+/// Children are read in pages, because each key repeats the path of the parent.
+const PAGE_PAIRS: usize = 256;
+const PAGE_BYTES: usize = 256 << 10;
 
 /// By which a client proves that a session is its own.
 pub type Password = [u8; 16];
@@ -55,6 +60,35 @@ impl Session {
 
 fn to_use(path: &[u8], right: Right) -> (KeyRange, Right) {
     (one([RIGHTS.as_bytes(), path].concat()), right)
+}
+
+/// The keys that stand for all descendants of a znode.
+fn descendants(path: &[u8]) -> KeyRange {
+    let path = path.strip_suffix(b"/").unwrap_or(path);
+    prefix_range(&[RIGHTS.as_bytes(), path, b"/"].concat())
+}
+
+fn roles_allow(cell: &Keyspace, need: impl FnOnce() -> (KeyRange, Right)) -> bool {
+    let users = cell.users();
+    if !users.enabled {
+        return true;
+    }
+    let (range, right) = need();
+    match who() {
+        Who::Member => true,
+        Who::Nobody => false,
+        Who::User(name) => users.may(&name, &range, right),
+    }
+}
+
+/// Returns whether the caller's current roles grant this right on a znode.
+pub fn may(cell: &Keyspace, path: &[u8], right: Right) -> bool {
+    roles_allow(cell, || to_use(path, right))
+}
+
+/// Returns whether the caller's current roles let it read every descendant of a znode.
+pub fn may_read_below(cell: &Keyspace, path: &[u8]) -> bool {
+    roles_allow(cell, || (descendants(path), Right::Read))
 }
 
 /// What stands in a session's record: its time-out, and what its password is known by.
@@ -238,6 +272,41 @@ pub fn acl_then(member: &Handle, path: &[u8], revision: i64) -> Result<Acl> {
     Ok(kept_acl(&member.published(), path, revision)?.unwrap_or_default().acl)
 }
 
+/// A bounded list of children's names.
+struct Names {
+    all: Vec<Bytes>,
+    bytes: usize,
+    count_max: usize,
+    bytes_max: usize,
+}
+
+impl Names {
+    fn is_full(&self) -> bool {
+        self.all.len() >= self.count_max || self.bytes > self.bytes_max
+    }
+
+    fn add(&mut self, pairs: &[KeyValue]) {
+        for (_, name) in pairs.iter().filter_map(|kv| znode_of_key(&kv.key)) {
+            if self.is_full() {
+                return;
+            }
+            self.bytes += 4 + name.len();
+            // A slice would keep the whole key in memory.
+            self.all.push(Bytes::copy_from_slice(name));
+        }
+    }
+
+    fn read(mut self, published: &Published<HostView>, mut range: KeyRange) -> Result<Vec<Bytes>> {
+        while !self.is_full() {
+            let page = published.page(&range, PAGE_PAIRS, PAGE_BYTES)?;
+            let Some(last) = page.last() else { break };
+            range.key = [&last.key[..], b"\0"].concat().into();
+            self.add(&page);
+        }
+        Ok(self.all)
+    }
+}
+
 /// The tree as this member has it at one moment.
 pub struct Tree {
     cell: Keyspace,
@@ -279,36 +348,49 @@ impl Tree {
         self.cell.delegate(vec![to_use(path, Right::Read)], 0, look).await
     }
 
-    /// The names of its children.
-    pub async fn children(&self, path: &[u8]) -> Result<Vec<Bytes>> {
-        let range = znode_children(path);
-        let request = RangeRequest { range, keys_only: true, ..RangeRequest::default() };
-        let names = self.cell.read_as(self.published.clone(), request, |found, _| {
-            let name = |kv: KeyValue| {
-                let (_, name) = znode_of_key(&kv.key)?;
-                Some(kv.key.slice_ref(name))
-            };
-            found.kvs.into_iter().filter_map(name).collect()
-        });
-        self.cell.delegate(vec![to_use(path, Right::Read)], 0, names).await
+    /// The first names of a node's children. The list ends after `count_max` names, or with the name that
+    /// takes it over `bytes_max`, counting four bytes more for each.
+    pub async fn children(
+        &self,
+        path: &[u8],
+        count_max: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<Bytes>> {
+        let list = async {
+            let range = znode_children(path);
+            let request = RangeRequest { range, keys_only: true, ..RangeRequest::default() };
+            let mut names = Names { all: Vec::new(), bytes: 0, count_max, bytes_max };
+            if let Some(few) = self.published.range_of_few(&request, PAGE_PAIRS, PAGE_BYTES)? {
+                names.add(&few?.kvs);
+                return Ok(names.all);
+            }
+            let published = self.published.clone();
+            self.cell.beside(move || names.read(&published, request.range)).await?
+        };
+        self.cell.delegate(vec![to_use(path, Right::Read)], 0, list).await
     }
+
     /// How many nodes are below it, at any depth.
     pub async fn count_below(&self, path: &[u8]) -> Result<i64> {
         let count = async {
             let mut all = 0;
             for range in [znode_children(path), below_znode(path)] {
                 let request = RangeRequest { range, count_only: true, ..RangeRequest::default() };
-                all += self.published.range(&request)??.count;
+                all += self
+                    .cell
+                    .read_as(self.published.clone(), request, |found, _| found.count)
+                    .await?;
             }
             Ok(all)
         };
         self.cell.delegate(vec![to_use(path, Right::Read)], 0, count).await
     }
 
-    /// The paths of a session's ephemeral nodes.
+    /// The paths of those ephemeral nodes of a session that the caller's roles let it read.
     pub fn ephemerals(&self, session: &Session) -> Result<Vec<Bytes>> {
         let keys = self.published.lease(session.id)?.map(|lease| lease.keys).unwrap_or_default();
         let nodes = keys.iter().filter_map(|key| znode_of_key(key));
-        Ok(nodes.map(|(parent, name)| join_path(parent, name)).collect())
+        let paths = nodes.map(|(parent, name)| join_path(parent, name));
+        Ok(paths.filter(|path| may(&self.cell, path, Right::Read)).collect())
     }
 }
