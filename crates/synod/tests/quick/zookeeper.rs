@@ -131,6 +131,14 @@ impl Client {
         ((answer.int(), answer.long(), answer.int()), answer)
     }
 
+    /// Waits for the server to end the connection. A timeout does not count.
+    fn is_closed(&mut self) -> bool {
+        match self.stream.read(&mut [0]) {
+            Ok(count) => count == 0,
+            Err(e) => e.kind() == std::io::ErrorKind::ConnectionReset,
+        }
+    }
+
     /// Sends a request, and returns its error code and the body of its response.
     fn call(&mut self, request: Message) -> (i32, Answer) {
         self.send(request);
@@ -538,7 +546,7 @@ fn acls_and_credentials_are_bounded() {
     assert_eq!(client.call(creates).0, BAD_ARGUMENTS);
     assert_eq!(client.call(get_data("/n0")).0, -101, "the multi has failed");
     assert_eq!(client.call(add_auth(&credentials(16))).0, AUTH_FAILED);
-    assert!(client.hear().is_none());
+    assert!(client.is_closed());
     let mut other = Client::connect(&at, 0, &[0; 16]);
     assert_eq!(other.call(add_auth(&"x".repeat(1_025))).0, AUTH_FAILED);
 }
@@ -552,7 +560,7 @@ fn watches_on_too_many_bytes_of_paths_end_the_connection() {
         assert_eq!(client.call(watch(n)).0, 0);
     }
     client.send(watch(33));
-    assert!(client.hear().is_none());
+    assert!(client.is_closed());
     assert_eq!(Client::connect(&at, 0, &[0; 16]).call(add_watch("/", true)).0, 0);
 }
 
@@ -566,7 +574,7 @@ fn open_connections_follow_their_own_user_only() {
 
     node.admin("user add stranger --no-password");
     node.admin("user revoke-role guest root");
-    assert!(guest.hear().is_none(), "the exemption from ACLs ends with the connection");
+    assert!(guest.is_closed(), "the exemption from ACLs ends with the connection");
     // The server has noticed both changes by now.
     assert_eq!(root.call(set_data("/app", "1")).0, 0);
     assert_eq!(ann.events(), ["/app"]);
@@ -576,7 +584,7 @@ fn open_connections_follow_their_own_user_only() {
     assert_eq!(ann.events(), [""; 0]);
     assert_eq!(ann.call(get_data("/app")).0, NO_AUTH);
     node.admin("user delete ann");
-    assert!(ann.hear().is_none());
+    assert!(ann.is_closed());
     wait_until("the connection is refused", || node.log().contains("ZooKeeper/connect"));
 }
 
