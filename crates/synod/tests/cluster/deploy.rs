@@ -456,13 +456,7 @@ fn tasks_run_on_while_their_worker_is_updated() {
     let start = || {
         let log = std::fs::File::options().create(true).append(true).open(&log).expect("a file");
         let mut worker = synod(&at, &worker);
-        worker
-            .arg(&folder)
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()
-            .map(Process)
-            .expect("it starts")
+        Process::spawn(worker.arg(&folder).stdout(Stdio::null()).stderr(log))
     };
     let told = || std::fs::read_to_string(&log).unwrap_or_default();
     let mut worker = start();
