@@ -108,11 +108,12 @@ impl<const WHICH: u8> Replica for Synod<WHICH> {
                     }
                 }
                 Output::Refused { why, .. } => return Err(format!("refused: {why:?}").into()),
-                Output::NeedSnapshot { to } => return Err(format!("{to} wants the state").into()),
+                Output::NeedSnapshot { to } | Output::ReadJournal { to, .. } => return Err(format!("{to} wants the state").into()),
                 Output::Write { .. }
                 | Output::Accepted { .. }
                 | Output::ReadReady { .. }
                 | Output::Forget { .. }
+                | Output::KeepJournal { .. }
                 | Output::Members(_)
                 | Output::Event(_) => {}
             }

@@ -12,14 +12,14 @@ use crate::message::{Outgoing, PeerMessage};
 use crate::pledges::Pledges;
 use crate::propose::Requests;
 use crate::read::Reads;
-use crate::snapshot::{SnapshotJob, SnapshotPieces, Transfers};
+use crate::snapshot::{SnapshotJob, SnapshotPieces, SnapshotProgress, Transfers};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use synod_base::{NodeId, Tick, planted};
 use synod_consensus::{
-    Consensus, Input, Limits, Membership, Output, Outputs, Pledge, Protocol, Record, Recovered,
-    Refusal, Role, Status, WriteSeq,
+    Consensus, Entries, Input, Limits, Membership, Output, Outputs, Pledge, Protocol, Record,
+    Recovered, Refusal, Role, Status, WriteSeq,
 };
 use synod_mvcc::{
     Command, Count, Counted, Outcome, Published, Reader, Revision, State, Store, StoreError,
@@ -120,6 +120,15 @@ pub enum CellInput {
     Counted(Counted),
     /// A job of [`CellOutput::ReadSnapshot`] is done.
     SnapshotRead(SnapshotPieces),
+    /// The answer to [`CellOutput::ReadJournal`].
+    JournalRead {
+        /// The peer that it was read for.
+        to: NodeId,
+        /// The first index that was asked for.
+        from: u64,
+        /// Entries from there on; none if the read failed.
+        entries: Entries,
+    },
     /// The connection to a peer was lost.
     Disconnected(NodeId),
     /// Requests that were sent to this peer of late may be lost, though nothing else shows that.
@@ -201,6 +210,21 @@ pub enum CellOutput {
         /// The index.
         upto: u64,
     },
+    /// Keep old journal records for a peer, as far as there is room ([`Output::KeepJournal`]).
+    KeepJournal {
+        /// The lowest index to keep; `None`: nothing.
+        from: Option<u64>,
+    },
+    /// Read entries beside everything else ([`Output::ReadJournal`]), then say
+    /// [`CellInput::JournalRead`].
+    ReadJournal {
+        /// The peer that needs them.
+        to: NodeId,
+        /// The first index.
+        from: u64,
+        /// The last index that may be returned.
+        upto: u64,
+    },
     /// The membership changed.
     Members(Membership),
     /// A peer asks for, or told, a hash of the keyspace.
@@ -248,6 +272,8 @@ pub struct CellStatus {
     pub waiting: usize,
     /// What the other members have bound themselves to, as far as this one knows.
     pub pledges: Vec<(NodeId, Pledge)>,
+    /// The snapshots that this member is sending.
+    pub snapshots: Vec<SnapshotProgress>,
 }
 
 /// One member of one cell.
@@ -371,6 +397,9 @@ impl<S: Store> Cell<S> {
                 self.take_count(out);
             }
             CellInput::SnapshotRead(pieces) => self.snapshot_read(pieces, out),
+            CellInput::JournalRead { to, from, entries } => {
+                self.drive(Input::JournalRead { to, from, entries }, out);
+            }
             CellInput::Again(peer) => self.forward_again(peer, out),
             CellInput::Disconnected(peer) => {
                 self.transfers.disconnected(peer);
@@ -468,6 +497,10 @@ impl<S: Store> Cell<S> {
                 Output::Refused { ticket, why, leader } => self.refused(ticket, why, leader, out),
                 Output::NeedSnapshot { to } => self.start_transfer(to, out),
                 Output::Forget { upto } => out.push(CellOutput::Forget { upto }),
+                Output::KeepJournal { from } => out.push(CellOutput::KeepJournal { from }),
+                Output::ReadJournal { to, from, upto } => {
+                    out.push(CellOutput::ReadJournal { to, from, upto });
+                }
                 Output::Members(m) => {
                     self.pledges.retain(&m);
                     out.push(CellOutput::Members(m));
@@ -537,6 +570,7 @@ impl<S: Store> Cell<S> {
             logical_size: published.logical_size(),
             waiting: self.requests.len() + self.reads.len(),
             pledges: self.pledges.all().to_vec(),
+            snapshots: self.transfers.progress(),
         }
     }
 

@@ -57,6 +57,20 @@ struct Sending<V: View> {
     heard: Tick,
     sent: Tick,
     resend: bool,
+    acked_bytes: u64,
+}
+
+/// How far a snapshot that is being sent has come.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SnapshotProgress {
+    /// The receiver.
+    pub to: NodeId,
+    /// The last index that it covers.
+    pub index: u64,
+    /// Bytes that the receiver has acknowledged.
+    pub sent_bytes: u64,
+    /// The logical size of the state, which is about what there is to send.
+    pub total_bytes: u64,
 }
 
 /// The next pieces of a stream, to be read. It may take long.
@@ -124,6 +138,16 @@ impl<V: View> Transfers<V> {
         Transfers { sending: BTreeMap::new(), receiving: None, next_stream: seed >> 8 }
     }
 
+    pub fn progress(&self) -> Vec<SnapshotProgress> {
+        let progress = |(to, s): (&NodeId, &Sending<V>)| SnapshotProgress {
+            to: *to,
+            index: s.state.applied(),
+            sent_bytes: s.acked_bytes,
+            total_bytes: s.state.logical_size(),
+        };
+        self.sending.iter().map(progress).collect()
+    }
+
     pub fn disconnected(&mut self, peer: NodeId) {
         if let Some(s) = self.sending.get_mut(&peer) {
             s.resend = true;
@@ -181,6 +205,7 @@ impl<S: Store> Cell<S> {
             heard: self.now,
             sent: self.now,
             resend: true,
+            acked_bytes: 0,
         };
         self.transfers.sending.insert(to, sending);
         out.push(CellOutput::Event(CellEvent::SnapshotStarted { to, index }));
@@ -264,8 +289,8 @@ impl<S: Store> Cell<S> {
             self.end_transfer(from, installed, out);
             return;
         }
-        while s.unacked.front().is_some_and(|u| u.0 < next) {
-            s.unacked.pop_front();
+        while let Some((_, _, bytes)) = s.unacked.pop_front_if(|u| u.0 < next) {
+            s.acked_bytes += bytes.len() as u64;
         }
         self.pump_transfers(out);
     }

@@ -137,6 +137,15 @@ pub enum Input {
         /// What it installed.
         installed: Option<u64>,
     },
+    /// The answer to [`Output::ReadJournal`].
+    JournalRead {
+        /// The peer that it was read for.
+        to: NodeId,
+        /// The first index that was asked for.
+        from: u64,
+        /// Entries from there on, as many as the driver likes; none if the read failed.
+        entries: Entries,
+    },
     /// The transport lost its connection to a peer (a hint, never proof).
     Disconnected(NodeId),
 }
@@ -201,6 +210,22 @@ pub enum Output {
     /// are not needed any more.
     Forget {
         /// Last index that may be dropped.
+        upto: u64,
+    },
+    /// A peer that catches up may need old entries: keep their records in spite of
+    /// [`Output::Forget`], as far as there is room. It replaces the previous request.
+    KeepJournal {
+        /// The lowest index to keep; `None`: nothing.
+        from: Option<u64>,
+    },
+    /// Read committed entries back from the journal ([`crate::committed_entries`]), and always
+    /// answer with [`Input::JournalRead`].
+    ReadJournal {
+        /// The peer that needs them.
+        to: NodeId,
+        /// The first index.
+        from: u64,
+        /// The last index that may be returned.
         upto: u64,
     },
     /// A membership took effect (Raft: when appended; again when truncated).
@@ -313,8 +338,8 @@ pub struct Limits {
     pub uncommitted_bytes_max: usize,
     /// Most reads waiting for a barrier; beyond it: `Overloaded`.
     pub reads_waiting_max: usize,
-    /// Applied and durable entries kept in memory for slow peers, in bytes. More are kept for a peer
-    /// that gets a snapshot.
+    /// Applied and durable entries kept in memory for slow peers, in bytes. A peer that gets a
+    /// snapshot is served older ones from the journal.
     pub retained_bytes_max: usize,
     /// The same in entries.
     pub retained_entries_max: usize,

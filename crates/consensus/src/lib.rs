@@ -23,6 +23,7 @@ mod config;
 mod contract;
 mod entries;
 mod event;
+mod journal;
 mod member;
 mod parts;
 pub mod paxos;
@@ -40,5 +41,6 @@ pub use entries::Entries;
 pub use event::{
     CampaignReason, Event, SnapshotReason, StandDownReason, SyncMethod, TransferReason, VoteRefusal,
 };
+pub use journal::{LiveRecords, committed_entries};
 pub use pledge::Pledge;
 pub use protocol::{Message, Protocol, Record, RecordView};

@@ -214,6 +214,16 @@ fn forgot(handle: &Handle) -> String {
     first.unwrap_or_default().to_owned()
 }
 
+fn snapshots(handle: &Handle) -> Vec<synod_diagnose::SnapshotTransfer> {
+    let status = handle.status();
+    let transfers = status.snapshots.iter().map(|s| synod_diagnose::SnapshotTransfer {
+        to: id(Some(s.to)),
+        sent_bytes: s.sent_bytes,
+        total_bytes: s.total_bytes,
+    });
+    transfers.collect()
+}
+
 /// The addresses that exposed proxies have recorded. Only the leader reports them: others may lag.
 fn exposed_proxies(handle: &Handle) -> Vec<String> {
     if !handle.leads() {
@@ -328,6 +338,7 @@ impl Watched {
             term: handle.term(),
             votes: !handle.is_learner(),
             forgot: forgot(handle),
+            snapshots: snapshots(handle),
             applied: published.applied(),
             revision: published.revision(),
             writing_ms: handle.metrics().journal_writing.age().as_millis() as u64,

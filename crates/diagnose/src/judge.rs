@@ -143,6 +143,7 @@ pub fn judge(nodes: Vec<Node>, services: &[Service]) -> Diagnosis {
     warnings.extend(machine::warnings(&nodes));
     warnings.extend(runs_out::versions(&nodes));
     warnings.extend(forgot::warnings(&nodes));
+    warnings.extend(crate::snapshots::warnings(&nodes));
     warnings.extend(zookeeper::warnings(&nodes));
     warnings.extend(services::warnings(services));
     warnings.extend(jobs::warnings(&nodes));

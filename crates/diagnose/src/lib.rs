@@ -26,6 +26,7 @@ mod restarts;
 mod runs_out;
 mod services;
 mod signals;
+mod snapshots;
 mod zookeeper;
 
 pub use changes::{Changed, Kind, Timeline};
@@ -37,5 +38,5 @@ pub use proxies::EXPOSED_PROXIES;
 pub use runs_out::NO_INODES;
 pub use signals::{
     Asks, Cell, Change, End, Failing, Jobs, Mistakes, Node, Peer, Record, Release, Series, Service,
-    Signals, Waits, ZooKeeper,
+    Signals, SnapshotTransfer, Waits, ZooKeeper,
 };

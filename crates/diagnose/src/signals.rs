@@ -112,6 +112,21 @@ pub struct Signals {
     /// Addresses beyond loopback at which proxies serve every service by name, if it leads.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub exposed_proxies: Vec<String>,
+    /// Snapshots of the first cell that it is sending.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub snapshots: Vec<SnapshotTransfer>,
+}
+
+/// A snapshot that a node is sending.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SnapshotTransfer {
+    /// The receiver's id.
+    pub to: String,
+    /// Bytes that it has acknowledged.
+    pub sent_bytes: u64,
+    /// An estimate of all bytes.
+    pub total_bytes: u64,
 }
 
 /// What clients of a node do wrong, those that do so most.

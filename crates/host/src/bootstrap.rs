@@ -5,6 +5,7 @@
 //! too, so it comes back under a new id as a learner, and takes the place of
 //! its former self once it is in sync (`docs/decisions/0004-lost-disk.md`).
 
+use crate::backlog::Backlog;
 use crate::callers::Callers;
 use crate::cells::{self, Seats};
 use crate::check::Checker;
@@ -32,11 +33,11 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 use synod_base::{NodeId, Tick};
 use synod_cell::{Cell, CellLimits, Work};
-use synod_consensus::{Membership, Protocol, Recovered, SnapshotMeta};
+use synod_consensus::{LiveRecords, Membership, Protocol, Recovered, SnapshotMeta};
 use synod_mvcc::{Command, FIRST_CELL, MemberInfo, State, StateLimits, Store};
 use synod_net::Tls;
 use synod_store::{DiskOptions, DiskStore};
-use synod_wal::{Journal, Options};
+use synod_wal::{Journal, Options, SegmentIndex};
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// Whether the cluster is being made or joined.
@@ -400,7 +401,7 @@ async fn ask_all(
 }
 
 /// A member's part of the cell, and its journal.
-type Data = (Cell<DiskStore>, Journal<FileDisk>);
+type Data = (Cell<DiskStore>, Journal<FileDisk>, SegmentIndex);
 
 /// Opens journal and state.
 fn open(config: &Config, identity: &mut Identity) -> Result<Data, StartError> {
@@ -432,8 +433,13 @@ fn open(config: &Config, identity: &mut Identity) -> Result<Data, StartError> {
     let disk = FileDisk::open(&config.data_dir.join("journal"))
         .map_err(fail("cannot open the journal's directory"))?;
     let options = Options { segment_bytes: config.segment_bytes, ..Options::default() };
-    let (journal, recovery) =
-        Journal::open(disk, identity.id, options).map_err(|e| StartError(e.to_string()))?;
+    let (mut live, mut segments) = (LiveRecords::default(), SegmentIndex::default());
+    let opened = Journal::open_each(disk, identity.id, options, |segment, record| {
+        let span = if record.cell == MAIN_CELL { live.push(segment, record.bytes) } else { None };
+        segments.note(segment, span);
+    });
+    let (journal, recovery) = opened.map_err(|e| StartError(e.to_string()))?;
+    segments.release_before(live.first_segment());
     if let Some((file, offset)) = &recovery.cut {
         tracing::warn!(file, offset, "a torn write of the journal was cut");
     }
@@ -442,8 +448,7 @@ fn open(config: &Config, identity: &mut Identity) -> Result<Data, StartError> {
         identity.journal = true;
         identity.write(&config.data_dir)?;
     }
-    let records: Vec<_> =
-        recovery.records.into_iter().filter(|r| r.cell == MAIN_CELL).map(|r| r.bytes).collect();
+    let records = live.into_records();
     tracing::info!(
         file = %config.data_dir.display(),
         index = state.applied(),
@@ -457,7 +462,7 @@ fn open(config: &Config, identity: &mut Identity) -> Result<Data, StartError> {
     let protocol = identity.protocol.parse().map_err(StartError)?;
     let cell = Cell::new(protocol, id, config.cell.clone(), state, recovered, seed, Tick(0))
         .map_err(fail("cannot recover"))?;
-    Ok((cell, journal))
+    Ok((cell, journal, segments))
 }
 
 /// The state that all first members begin with: index 1.
@@ -479,7 +484,7 @@ fn found(config: &Config, state: &mut State<DiskStore>) -> Result<(), StartError
 fn assemble(
     config: &Config,
     identity: &Identity,
-    (cell, journal): Data,
+    (cell, journal, index): Data,
     number: u32,
     seats: Arc<Seats>,
     forgot: String,
@@ -518,9 +523,11 @@ fn assemble(
         lives: Lives::default(),
         forgot,
     };
-    let spares = SpareMaker::new(config.data_dir.join("journal"), config.segment_bytes);
+    let (dir, segment_bytes) = (config.data_dir.join("journal"), config.segment_bytes);
+    let spares = SpareMaker::new(dir.clone(), segment_bytes);
+    let backlog = Backlog { index, dir, node: id, segment_bytes };
     let (jobs, _thread) =
-        journal::start(journal, spares, cell.last_index(), mailbox, metrics.clone())
+        journal::start(journal, spares, backlog, cell.last_index(), mailbox, metrics.clone())
             .map_err(fail("cannot start the journal's thread"))?;
     let seeds = identity.seeds.iter().map(|p| (NodeId(p.id), p.peer_urls.clone())).collect();
     // Tickets of one life never meet those of another in the log.

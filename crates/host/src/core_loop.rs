@@ -19,7 +19,7 @@ use synod_cell::{
     Cell, CellEvent, CellInput, CellOutput, Failure, LongWorkDone, PeerMessage, Reply, SnapshotJob,
     SnapshotPieces,
 };
-use synod_consensus::{Role, WriteSeq};
+use synod_consensus::{Entries, Role, WriteSeq};
 use synod_mvcc::{Backlog, Counted, FIRST_CELL, State, Store};
 use synod_store::DiskStore;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
@@ -66,6 +66,12 @@ pub(crate) enum ToCore {
     Persisted(WriteSeq),
     Synced(Result<u64, String>),
     SnapshotRead(SnapshotPieces),
+    /// Entries for a peer that catches up; none if the read failed.
+    JournalRead {
+        to: NodeId,
+        from: u64,
+        entries: Entries,
+    },
     /// All keys were counted.
     Counted(Counted),
     /// A long command was applied beside this thread.
@@ -337,6 +343,9 @@ impl CoreLoop {
             ToCore::Persisted(seq) => CellInput::Persisted(seq),
             ToCore::Synced(Ok(index)) => CellInput::StateSynced(index),
             ToCore::SnapshotRead(pieces) => CellInput::SnapshotRead(pieces),
+            ToCore::JournalRead { to, from, entries } => {
+                CellInput::JournalRead { to, from, entries }
+            }
             ToCore::Counted(counted) => CellInput::Counted(counted),
             ToCore::Worked(work) => {
                 self.working = false;
@@ -444,6 +453,12 @@ impl CoreLoop {
             CellOutput::ReadSnapshot(job) => self.read_snapshot(job),
             CellOutput::Forget { upto } => {
                 let _ = self.journal.send(JournalJob::Forget { upto });
+            }
+            CellOutput::KeepJournal { from } => {
+                let _ = self.journal.send(JournalJob::Keep { from });
+            }
+            CellOutput::ReadJournal { to, from, upto } => {
+                let _ = self.journal.send(JournalJob::Read { to, from, upto });
             }
             CellOutput::Members(_) => self.members_changed = true,
             CellOutput::Hash { peer, message } => self.hash_message(peer, message),

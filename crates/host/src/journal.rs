@@ -2,6 +2,7 @@
 //! batch, sleeps in the sync, and says what is durable. One sync in flight;
 //! what comes meanwhile makes the next batch (group commit without a timer).
 
+use crate::backlog::Backlog;
 use crate::core_loop::ToCore;
 use crate::disk::FileDisk;
 use crate::mailbox::Mailbox;
@@ -9,9 +10,9 @@ use crate::metrics::Metrics;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
-use std::time::Instant;
-use synod_base::CellId;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
+use std::time::{Duration, Instant};
+use synod_base::{CellId, NodeId};
 use synod_consensus::{Record, WriteSeq};
 use synod_wal::{Disk, Journal, JournalError, Retention};
 
@@ -21,18 +22,23 @@ pub(crate) enum JournalJob {
     Write { cell: CellId, seq: WriteSeq, record: Record, last: u64 },
     /// Records that only concern indexes up to this may go.
     Forget { upto: u64 },
+    /// Keep the entries from this index on for a peer, as far as there is room.
+    Keep { from: Option<u64> },
+    /// Read entries back for a peer.
+    Read { to: NodeId, from: u64, upto: u64 },
 }
 
 pub(crate) fn start(
     journal: Journal<FileDisk>,
     spares: SpareMaker,
+    backlog: Backlog,
     last: u64,
     mailbox: Arc<Mailbox<ToCore>>,
     metrics: Arc<Metrics>,
 ) -> std::io::Result<(Sender<JournalJob>, std::thread::JoinHandle<()>)> {
     let (tx, rx) = channel();
     let thread = std::thread::Builder::new().name("journal".into()).spawn(move || {
-        if let Err(error) = run(journal, spares, last, &rx, &mailbox, &metrics) {
+        if let Err(error) = run(journal, spares, backlog, last, &rx, &mailbox, &metrics) {
             mailbox.push(ToCore::Fatal(error.to_string()));
         }
     })?;
@@ -42,33 +48,48 @@ pub(crate) fn start(
 fn run(
     mut journal: Journal<FileDisk>,
     mut spares: SpareMaker,
+    mut backlog: Backlog,
     last: u64,
     jobs: &Receiver<JournalJob>,
-    mailbox: &Mailbox<ToCore>,
+    mailbox: &Arc<Mailbox<ToCore>>,
     metrics: &Metrics,
 ) -> Result<(), JournalError> {
     let mut retention = Retention::new(journal.segments(), last);
     let mut records: Vec<(u32, Range<usize>)> = Vec::new();
+    let mut spans = Vec::new();
     let mut buffer = Vec::new();
     spares.keep_one(&mut journal);
-    while let Ok(first) = jobs.recv() {
+    loop {
+        let mut job = match backlog.extra_segments(&journal) {
+            0 => match jobs.recv() {
+                Ok(job) => Some(job),
+                Err(_) => return Ok(()),
+            },
+            _ => match jobs.recv_timeout(TRIM_EVERY) {
+                Ok(job) => Some(job),
+                Err(RecvTimeoutError::Timeout) => None,
+                Err(RecvTimeoutError::Disconnected) => return Ok(()),
+            },
+        };
         // Where threads wait for a processor, the core's among them may have more
         // for this sync; where none waits, this returns at once.
         std::thread::yield_now();
         let mut done: Option<WriteSeq> = None;
         let mut forget = None;
         let mut last = 0;
-        let mut job = Some(first);
         while let Some(next) = job {
             match next {
                 JournalJob::Write { cell, seq, record, last: l } => {
                     let from = buffer.len();
                     record.encode(&mut buffer);
                     records.push((cell.0, from..buffer.len()));
+                    spans.push(record.span());
                     done = Some(seq);
                     last = last.max(l);
                 }
                 JournalJob::Forget { upto } => forget = Some(upto),
+                JournalJob::Keep { from } => backlog.index.keep_from(from),
+                JournalJob::Read { to, from, upto } => backlog.read(to, from, upto, mailbox),
             }
             // What is taken must fit one segment, and not delay the first too long.
             let bytes = buffer.len() + 64 * records.len();
@@ -86,15 +107,17 @@ fn run(
             buffer.clear();
             buffer.shrink_to(BUFFER_KEPT);
             retention.wrote(segment, last);
+            for span in spans.drain(..) {
+                backlog.index.note(segment, span);
+            }
             mailbox.push(ToCore::Persisted(seq));
             spares.keep_one(&mut journal);
         }
         if let Some(upto) = forget {
-            let keep = retention.forget(upto, journal.segment());
-            journal.drop_before(keep)?;
+            backlog.index.release_before(retention.forget(upto, journal.segment()));
         }
+        backlog.trim(&mut journal)?;
     }
-    Ok(())
 }
 
 /// Makes the next segment while the present one is written to, on a thread of
@@ -135,6 +158,9 @@ impl SpareMaker {
         self.making = started.ok().map(|_| rx);
     }
 }
+
+/// How often segments kept for a peer are weighed against the free space while nothing is written.
+const TRIM_EVERY: Duration = Duration::from_millis(100);
 
 const BATCH_BYTES_MAX: usize = 4 << 20;
 

@@ -15,6 +15,7 @@
 //!
 //! **Must not know**: protobuf, HTTP, the doors.
 
+mod backlog;
 mod bootstrap;
 mod callers;
 mod cells;

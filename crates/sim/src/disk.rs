@@ -68,6 +68,11 @@ impl SimDisk {
         self.inner().full = full;
     }
 
+    /// Whether no new file can be made.
+    pub fn is_full(&self) -> bool {
+        self.inner().full
+    }
+
     /// The next of these operations fails.
     pub fn fail_next(&self, what: Failing) {
         self.inner().fails = Some(what);

@@ -19,6 +19,8 @@
 //! **Caveats**: the doors' asynchronous shells (HTTP/2, streams) are not in it;
 //! the state is the store in memory, whose crash goes back to its last sync.
 
+#[cfg(test)]
+mod catch_up;
 mod cells;
 pub mod check;
 mod client;

@@ -10,21 +10,25 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use synod_base::{NodeId, Rng, Tick};
 use synod_cell::{Cell, CellInput, CellLimits, CellOutput, LongWork, SnapshotPieces};
-use synod_consensus::{Limits, Membership, Recovered, SnapshotMeta, WriteSeq};
+use synod_consensus::{
+    Limits, LiveRecords, Membership, Recovered, SnapshotMeta, WriteSeq, committed_entries,
+};
 use synod_mvcc::{
     Command, HashKv, MemStore, MemberInfo, Revision, Rot, State, StateLimits, Store, StoreError,
     Syncer,
 };
-use synod_wal::{Journal, JournalError, Options, Retention};
+use synod_wal::{Journal, JournalError, Options, ReadPlan, Retention, SegmentIndex};
 
 /// The least time to live of a lease, s.
 pub const TTL_MIN: i64 = 1;
 const SEGMENT_BYTES: u64 = 32 << 10;
+/// Most segments kept for peers that catch up.
+const BACKLOG_SEGMENTS_MAX: u64 = 64;
 const CELL: u32 = 1;
 
 /// What the journal is asked.
 pub enum Job {
-    Write { seq: WriteSeq, record: Bytes, last: u64 },
+    Write { seq: WriteSeq, record: Bytes, span: Option<(u64, u64)>, last: u64 },
     Forget { upto: u64 },
 }
 
@@ -34,6 +38,10 @@ pub struct Up {
     pub cell: Cell<MemStore>,
     pub journal: Journal<SimDisk>,
     retention: Retention,
+    pub segments: SegmentIndex,
+    disk: SimDisk,
+    /// Reads for peers that are planned, and run later: segments may go meanwhile.
+    pub journal_reads: VecDeque<(NodeId, ReadPlan)>,
     pub jobs: VecDeque<Job>,
     /// What the sync in flight will make durable.
     pub batch: Vec<Job>,
@@ -252,8 +260,15 @@ impl Machine {
         self.lives += 1;
         self.disk.settle();
         let options = Options { segment_bytes: SEGMENT_BYTES, ..Options::default() };
-        let opened = Journal::open(self.disk.clone(), self.id.0, options);
-        let (mut journal, recovery) = opened.map_err(|e| match e {
+        let (mut live, mut segments) = (LiveRecords::default(), SegmentIndex::default());
+        let mut records = Vec::new();
+        let opened =
+            Journal::open_each(self.disk.clone(), self.id.0, options, |segment, record| {
+                segments.note(segment, live.push(segment, record.bytes.clone()));
+                records.push(record.bytes);
+            });
+        segments.release_before(live.first_segment());
+        let (mut journal, _) = opened.map_err(|e| match e {
             JournalError::Damaged { .. } | JournalError::Foreign { .. } => {
                 NoStart::Damaged(e.to_string())
             }
@@ -277,8 +292,7 @@ impl Machine {
                 found(&mut state, scenario).map_err(|e| other(&e))?;
             }
         }
-        let records: Vec<Bytes> = recovery.records.into_iter().map(|r| r.bytes).collect();
-        let recovered = Recovered { snapshot, records: records.clone(), applied: 0 };
+        let recovered = Recovered { snapshot, records: live.into_records(), applied: 0 };
         let tick = self.clock.read(now);
         let mut cell =
             Cell::new(scenario.protocol, self.id, limits(scenario), state, recovered, seed, tick)
@@ -291,6 +305,9 @@ impl Machine {
             cell,
             journal,
             retention,
+            segments,
+            disk: self.disk.clone(),
+            journal_reads: VecDeque::new(),
             jobs: VecDeque::new(),
             batch: Vec::new(),
             inbox: Vec::new(),
@@ -387,11 +404,27 @@ impl Up {
             });
             let segment = self.journal.append(records)?;
             self.retention.wrote(segment, last);
+            for job in &batch {
+                if let Job::Write { span, .. } = job {
+                    self.segments.note(segment, *span);
+                }
+            }
         }
         if let Some(upto) = forget {
-            let keep = self.retention.forget(upto, self.journal.segment());
+            self.segments.release_before(self.retention.forget(upto, self.journal.segment()));
+        }
+        let keep = self.segments.trim(if self.disk.is_full() { 0 } else { BACKLOG_SEGMENTS_MAX });
+        if self.journal.segments().first().is_some_and(|oldest| *oldest < keep) {
             self.journal.drop_before(keep)?;
         }
         Ok(done)
+    }
+
+    /// Runs the oldest read for a peer, and gives the cell's answer.
+    pub fn read_journal(&mut self) -> Option<CellInput> {
+        let (to, plan) = self.journal_reads.pop_front()?;
+        let records = plan.read(&mut self.disk, self.id.0).unwrap_or_default();
+        let entries = committed_entries(records.into_iter().map(|r| r.bytes), plan.from, plan.upto);
+        Some(CellInput::JournalRead { to, from: plan.from, entries: entries.unwrap_or_default() })
     }
 }

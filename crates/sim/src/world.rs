@@ -2,7 +2,7 @@
 
 use crate::client::Client;
 use crate::filer::Filer;
-use crate::machine::{Clock, Job, Machine, NoStart, READ_US_MAX};
+use crate::machine::{Clock, Job, Machine, NoStart, READ_US_MAX, Up};
 use crate::network::Network;
 use crate::oracle::{Found, Oracle};
 use crate::picture::Picture;
@@ -36,6 +36,7 @@ pub enum Event {
     Written { who: usize, life: u64 },
     Synced { who: usize, life: u64 },
     SnapshotRead { who: usize, life: u64 },
+    JournalRead { who: usize, life: u64 },
     Worked { who: usize, life: u64 },
     Start { who: usize },
     Restart { who: usize, down: u64, upgrade: bool },
@@ -309,6 +310,7 @@ impl World {
                     self.snapshot_read(who);
                 }
             }
+            Event::JournalRead { who, life } => self.journal_read(who, life),
             Event::Worked { who, life } => {
                 if self.lives(who, life) {
                     self.worked(who);
@@ -408,11 +410,18 @@ impl World {
         let Some(up) = &mut self.machines[who].up else { return Ok(()) };
         match output {
             CellOutput::Write { seq, record } => {
-                let last = up.cell.last_index();
-                up.jobs.push_back(Job::Write { seq, record: record.to_bytes(), last });
+                let (span, last) = (record.span(), up.cell.last_index());
+                up.jobs.push_back(Job::Write { seq, record: record.to_bytes(), span, last });
                 self.oracle.logs.wrote(up.id, &record.view())?;
             }
             CellOutput::Forget { upto } => up.jobs.push_back(Job::Forget { upto }),
+            CellOutput::KeepJournal { from } => up.segments.keep_from(from),
+            CellOutput::ReadJournal { to, from, upto } => {
+                up.journal_reads.push_back((to, up.segments.plan(from, upto)));
+                let (life, took) =
+                    (self.machines[who].lives, 100 + self.rng.below(READ_US_MAX / 4));
+                self.after(took, Event::JournalRead { who, life });
+            }
             CellOutput::Send { to, message } => self.send(who, to, &message),
             CellOutput::Done { ticket, result } => self.done(who, ticket, result)?,
             CellOutput::Revisions(revisions) => {
@@ -549,6 +558,15 @@ impl World {
         if let Some(up) = &mut self.machines[who].up {
             up.worked = true;
             self.wake(who);
+        }
+    }
+
+    fn journal_read(&mut self, who: usize, life: u64) {
+        if self.lives(who, life)
+            && let Some(answer) = self.machines[who].up.as_mut().and_then(Up::read_journal)
+        {
+            self.say(who, || "reads a backlog from its journal".into());
+            self.input(who, answer);
         }
     }
 

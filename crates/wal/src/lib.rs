@@ -21,6 +21,7 @@
 mod disk;
 mod error;
 mod format;
+mod index;
 mod journal;
 mod mark;
 mod retention;
@@ -32,6 +33,7 @@ mod tests;
 pub use disk::{Disk, MemDisk};
 pub use error::JournalError;
 pub use format::{Record, SEGMENT_HEADER_LEN, UnknownVersion, VERSION, VERSION_OLDEST};
+pub use index::{ReadPlan, SegmentIndex};
 pub use journal::{Journal, Options, Recovery};
 pub use mark::{MARK_FILE, Mark};
 pub use retention::Retention;

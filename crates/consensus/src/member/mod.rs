@@ -153,6 +153,9 @@ pub(crate) trait Rules: Debug + Send + Sized {
     fn tick_leader(m: &mut Member<Self>);
     /// Time has passed for one that has no reason to stand for election yet.
     fn wait(_: &mut Member<Self>) {}
+    /// The journal was read for a peer that wanted entries from an index on. A protocol that
+    /// pushes entries sends them in [`Rules::settle`] and needs nothing here.
+    fn backlog_read(_: &mut Member<Self>, _to: NodeId, _next: u64) {}
 
     /// Whether an entry of this leader's own ballot is committed: before that nothing may be read.
     fn is_ready(m: &Member<Self>) -> bool;
@@ -289,9 +292,23 @@ impl<R: Rules> Member<R> {
     fn on_applied(&mut self, index: u64, durable: u64) {
         self.applied = self.applied.max(index.min(self.emitted));
         self.durable = self.durable.max(durable.min(self.applied));
-        let peer = |id| self.lead.as_ref()?.peers.get(&id);
-        self.catching_up.look(self.now, |id| peer(id).is_some_and(|p| p.holds() >= self.durable));
         R::compact(self);
+    }
+
+    /// Keeps the peers' backlogs in step with an input, before the protocol sees it.
+    fn track_backlogs(&mut self, input: &Input) {
+        match input {
+            Input::Tick => {
+                let lead = self.lead.as_deref();
+                let holds = |id: NodeId| lead?.peers.get(&id).map(Peer::holds);
+                self.catching_up.tick(self.now, self.limits.election_ms, self.applied, holds);
+            }
+            Input::SnapshotSent { to, installed } => {
+                self.catching_up.sent(*to, *installed, self.now)
+            }
+            Input::SnapshotInstalled(_) => self.catching_up.clear(),
+            _ => {}
+        }
     }
 
     fn on_persisted(&mut self, seq: WriteSeq) {
@@ -311,9 +328,7 @@ impl<R: Rules> Member<R> {
 impl<R: Rules> Consensus for Member<R> {
     fn step(&mut self, now: Tick, input: Input, out: &mut Outputs) {
         self.now = self.now.max(now);
-        if let Input::SnapshotSent { to, installed } = input {
-            self.catching_up.sent(to, installed.is_some(), self.now, self.limits.election_ms);
-        }
+        self.track_backlogs(&input);
         match input {
             Input::Tick => self.on_tick(),
             Input::Propose(batch) => self.propose(batch),
@@ -324,10 +339,16 @@ impl<R: Rules> Consensus for Member<R> {
             }
             Input::Persisted(seq) => self.on_persisted(seq),
             Input::Applied { index, durable } => self.on_applied(index, durable),
+            Input::JournalRead { to, from, entries } => {
+                if let Some(next) = self.catching_up.read(to, from, entries, self.now) {
+                    R::backlog_read(self, to, next);
+                }
+            }
             other => R::take(self, other),
         }
         R::settle(self);
         R::write(self, out);
+        self.catching_up.report(out);
     }
 
     fn status(&self) -> Status {

@@ -1,73 +1,282 @@
-//! Peers that get a snapshot from here, and then need the entries that came meanwhile.
+//! Serves the entries that a peer needs after its snapshot from the journal on disk.
 //!
-//! Without these entries a peer needs the next snapshot when it has the first, and never catches up
-//! while clients write. So more of the log is kept for it, though not without a bound.
+//! The log in memory is compacted as usual during a transfer. The driver is asked to keep the
+//! journal instead ([`Output::KeepJournal`]), and entries are read back one window at a time
+//! ([`Output::ReadJournal`]). They go out in the protocol's ordinary messages.
+//!
+//! **Invariants**
+//! - Only indexes in `(floor, start]` are read, where `floor` is the start of the log when the
+//!   transfer began and `start` is its start now. Each of them was in this node's log and left it
+//!   by compaction. So it is committed, and the *last* journal record that holds it holds the
+//!   committed entry: earlier ones may have been truncated or overwritten, later ones cannot exist.
+//! - Installing a snapshot here skips indexes for which the journal may hold entries that never
+//!   committed, so it ends every backlog.
+//! - A window holds committed entries only, so it stays true across changes of leader.
+//! - A peer has at most one window and one read, whatever the length of its backlog.
+//! - Nothing depends on the journal being kept. A read that fails ends the backlog, and the peer
+//!   gets another snapshot. So does a restart: nothing here is durable.
 
-use crate::contract::Limits;
+use super::log::Log;
+use crate::contract::{Output, Outputs};
+use crate::entries::Entries;
 use std::collections::BTreeMap;
 use synod_base::{NodeId, Tick};
 
-/// So many times the usual bytes are kept for them.
-const BYTES_TIMES: u64 = 16;
-/// For so many election times after its snapshot a peer is waited for.
-const WAITED_FOR: u64 = 200;
+/// A peer that makes no progress for this many election timeouts loses its backlog.
+const IDLE_ELECTIONS_MAX: u64 = 200;
 
-/// How much of what is durable in the state stays in the log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Retained {
-    pub bytes: u64,
-    pub entries: u64,
+/// Where the entries after some index come from.
+#[derive(Debug)]
+pub enum Source<'a> {
+    /// From the log in memory. If that lacks them, the peer needs a snapshot.
+    Memory,
+    /// From this window of the journal, which knows that index and at least one more.
+    Journal(&'a Log),
+    /// They are being read.
+    Reading,
 }
 
-/// Until when each of them is waited for; `None` while its snapshot is under way.
+/// The backlogs of the peers that get, or got, a snapshot from this node.
 #[derive(Debug, Default)]
-pub struct CatchingUp(BTreeMap<NodeId, Option<Tick>>);
+pub struct CatchingUp {
+    peers: BTreeMap<NodeId, Backlog>,
+    /// What the driver was last asked to keep.
+    kept_from: Option<u64>,
+}
+
+#[derive(Debug)]
+struct Backlog {
+    floor: u64,
+    floor_term: u64,
+    /// The peer is known to need nothing up to here.
+    reached: u64,
+    /// When it last made progress; `None` while its snapshot is under way.
+    progressed: Option<Tick>,
+    window: Log,
+    /// The read in flight: its first index, and the index after which the peer wanted entries.
+    reading: Option<(u64, u64)>,
+}
 
 impl CatchingUp {
-    pub fn begin(&mut self, to: NodeId) {
-        self.0.insert(to, None);
+    /// A snapshot is requested for `to` while the log starts after `start`, of `term`.
+    pub fn begin(&mut self, to: NodeId, start: u64, term: u64) {
+        // A transfer that is under way goes on, and needs its older floor.
+        if self.peers.get(&to).is_some_and(|b| b.progressed.is_none()) {
+            return;
+        }
+        let backlog = Backlog {
+            floor: start,
+            floor_term: term,
+            reached: start,
+            progressed: None,
+            window: Log::new(start, term),
+            reading: None,
+        };
+        self.peers.insert(to, backlog);
     }
 
-    /// Its snapshot has arrived, or will not.
-    pub fn sent(&mut self, to: NodeId, installed: bool, now: Tick, election_ms: u64) {
-        if self.0.remove(&to).is_some() && installed {
-            self.0.insert(to, Some(now.plus(election_ms * WAITED_FOR)));
+    /// The transfer to `to` has ended, with the peer at `installed` unless it failed.
+    pub fn sent(&mut self, to: NodeId, installed: Option<u64>, now: Tick) {
+        let Some(index) = installed else {
+            self.peers.remove(&to);
+            return;
+        };
+        if let Some(backlog) = self.peers.get_mut(&to) {
+            backlog.reached = backlog.reached.max(index);
+            backlog.progressed = Some(now);
         }
     }
 
-    /// Forgets those that have caught up, or have had their time.
-    pub fn look(&mut self, now: Tick, has_caught_up: impl Fn(NodeId) -> bool) {
-        self.0.retain(|id, until| until.is_none_or(|until| now < until && !has_caught_up(*id)));
+    /// Ends every backlog.
+    pub fn clear(&mut self) {
+        self.peers.clear();
     }
 
-    pub fn retained(&self, limits: &Limits) -> Retained {
-        let bytes = limits.retained_bytes_max as u64;
-        match self.0.is_empty() {
-            true => Retained { bytes, entries: limits.retained_entries_max as u64 },
-            // No entry costs less than a byte.
-            false => Retained { bytes: bytes * BYTES_TIMES, entries: bytes * BYTES_TIMES },
+    /// Notes what each peer `holds`, and ends the backlogs of those that are idle or have reached
+    /// `applied`. One that has merely reached the log in memory may be passed by the next compaction.
+    pub fn tick(
+        &mut self,
+        now: Tick,
+        election_ms: u64,
+        applied: u64,
+        holds: impl Fn(NodeId) -> Option<u64>,
+    ) {
+        self.peers.retain(|id, backlog| {
+            let Some(progressed) = &mut backlog.progressed else { return true };
+            let held = holds(*id);
+            if let Some(index) = held.filter(|index| *index > backlog.reached) {
+                (backlog.reached, *progressed) = (index, now);
+            }
+            let (last, term) = (backlog.window.last(), backlog.window.last_term());
+            if backlog.reached >= last {
+                backlog.window.reset(last, term);
+            }
+            held.is_none_or(|index| index < applied)
+                && now.since(*progressed) < election_ms * IDLE_ELECTIONS_MAX
+        });
+    }
+
+    /// Whether the entries after `prev` may be read from the journal for `to`.
+    pub fn covers(&self, to: NodeId, prev: u64) -> bool {
+        self.peers.get(&to).is_some_and(|backlog| prev >= backlog.floor)
+    }
+
+    /// Finds the entries after `prev` for `to`, and starts a read if that takes one. The log in
+    /// memory starts after `start`.
+    pub fn source(&mut self, to: NodeId, prev: u64, start: u64, out: &mut Outputs) -> Source<'_> {
+        let Some(backlog) = self.peers.get_mut(&to).filter(|b| (b.floor..start).contains(&prev))
+        else {
+            return Source::Memory;
+        };
+        if (backlog.window.start()..backlog.window.last()).contains(&prev) {
+            return Source::Journal(&backlog.window);
+        }
+        if backlog.reading.is_none() {
+            if prev == backlog.floor {
+                backlog.window.reset(prev, backlog.floor_term);
+            }
+            // The term of `prev` goes into the message, so that entry is read unless it is known.
+            let from = if prev == backlog.window.last() { prev + 1 } else { prev };
+            backlog.reading = Some((from, prev));
+            out.push(Output::ReadJournal { to, from, upto: start });
+        }
+        Source::Reading
+    }
+
+    /// Takes the answer to a read. If it succeeded, returns the next index that the peer wanted.
+    pub fn read(&mut self, to: NodeId, from: u64, entries: Entries, now: Tick) -> Option<u64> {
+        let backlog = self.peers.get_mut(&to)?;
+        let (_, prev) = backlog.reading.filter(|(asked, _)| *asked == from)?;
+        let Some(window) = next_window(&backlog.window, from, entries) else {
+            self.peers.remove(&to);
+            return None;
+        };
+        (backlog.window, backlog.reading) = (window, None);
+        backlog.progressed = backlog.progressed.map(|_| now);
+        Some(prev + 1)
+    }
+
+    /// Tells the driver how much of the journal to keep, if that has changed.
+    pub fn report(&mut self, out: &mut Outputs) {
+        let from = self.peers.values().map(|backlog| backlog.reached).min();
+        if std::mem::replace(&mut self.kept_from, from) != from {
+            out.push(Output::KeepJournal { from });
         }
     }
+}
+
+/// The window that replaces `old`; `None` unless `entries` are a piece of a log from `from` on.
+fn next_window(old: &Log, from: u64, entries: Entries) -> Option<Log> {
+    let first_term = entries.first().filter(|e| e.index == from)?.term;
+    let (mut window, rest) = match from == old.last() + 1 {
+        true => (Log::new(old.last(), old.last_term()), entries),
+        false => (Log::new(from, first_term), entries.skip(1)),
+    };
+    let mut last = (window.last(), window.last_term());
+    for entry in &rest {
+        if entry.index != last.0 + 1 || entry.term < last.1 {
+            return None;
+        }
+        last = (entry.index, entry.term);
+    }
+    window.append(rest);
+    Some(window)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::contract::{Entry, EntryKind};
+    use bytes::Bytes;
+
+    const PEER: NodeId = NodeId(2);
+    const START: u64 = 100;
+
+    fn entries(from: u64, to: u64, term: u64) -> Entries {
+        let entry = |index| Entry { index, term, kind: EntryKind::Command, data: Bytes::new() };
+        (from..=to).map(entry).collect()
+    }
+
+    /// A transfer that began with the log after 10, and left the peer at 20.
+    fn after_snapshot() -> CatchingUp {
+        let mut all = CatchingUp::default();
+        all.begin(PEER, 10, 1);
+        all.sent(PEER, Some(20), Tick(0));
+        all
+    }
+
+    fn ask(all: &mut CatchingUp, prev: u64) -> String {
+        let mut out = Vec::new();
+        let source = all.source(PEER, prev, START, &mut out);
+        match (source, out.first()) {
+            (Source::Memory, _) => "memory".into(),
+            (Source::Journal(log), _) => format!("{:?} to {}", log.term(prev), log.last()),
+            (_, Some(Output::ReadJournal { from, upto, .. })) => format!("read {from}-{upto}"),
+            (Source::Reading, _) => "wait".into(),
+        }
+    }
+
+    fn reported(all: &mut CatchingUp) -> Vec<Option<u64>> {
+        let mut out = Vec::new();
+        all.report(&mut out);
+        let kept = |output: Output| match output {
+            Output::KeepJournal { from } => from,
+            other => panic!("{other:?}"),
+        };
+        out.into_iter().map(kept).collect()
+    }
 
     #[test]
-    fn more_is_kept_only_while_it_can_help() {
-        let (limits, to) = (Limits::default(), NodeId(2));
-        let keeps_more = |installed: Option<bool>, now: u64, has_caught_up: bool| {
-            let mut all = CatchingUp::default();
-            let usual = all.retained(&limits);
-            all.begin(to);
-            installed.inspect(|installed| all.sent(to, *installed, Tick(0), 100));
-            all.look(Tick(now), |_| has_caught_up);
-            all.retained(&limits) != usual
-        };
-        assert!(keeps_more(None, 1_000_000, false) && keeps_more(Some(true), 19_999, false));
-        assert!(!keeps_more(Some(false), 0, false), "it has failed");
-        assert!(!keeps_more(Some(true), 0, true), "it needs nothing more");
-        assert!(!keeps_more(Some(true), 20_000, false), "it may be gone");
+    fn the_backlog_is_read_one_window_at_a_time() {
+        let mut all = after_snapshot();
+        assert_eq!(ask(&mut all, 9), "memory", "below the floor");
+        assert_eq!(ask(&mut all, START), "memory");
+        assert_eq!(ask(&mut all, 20), "read 20-100");
+        assert_eq!(ask(&mut all, 20), "wait");
+        // A segment may end with the entry that was read for its term.
+        all.read(PEER, 20, entries(20, 20, 2), Tick(1));
+        assert_eq!(ask(&mut all, 20), "read 21-100");
+        assert_eq!(all.read(PEER, 21, entries(21, 50, 3), Tick(2)), Some(21));
+        assert_eq!(ask(&mut all, 20), "Some(2) to 50");
+        assert_eq!(ask(&mut all, 50), "read 51-100");
+        all.read(PEER, 51, entries(51, 100, 3), Tick(3));
+        assert_eq!(ask(&mut all, 50), "Some(3) to 100");
+        assert_eq!(ask(&mut all, 10), "read 11-100", "the floor itself is never read");
+    }
+
+    #[test]
+    fn a_failed_read_ends_the_backlog_and_a_stray_answer_does_not() {
+        let gap = entries(20, 30, 2).iter().filter(|e| e.index != 25).cloned().collect();
+        for bad in [Entries::default(), entries(21, 30, 2), gap] {
+            let mut all = after_snapshot();
+            assert_eq!(ask(&mut all, 20), "read 20-100");
+            all.read(PEER, 15, Entries::default(), Tick(1));
+            assert_eq!(ask(&mut all, 20), "wait");
+            all.read(PEER, 20, bad, Tick(1));
+            assert_eq!(ask(&mut all, 20), "memory");
+        }
+    }
+
+    #[test]
+    fn the_journal_is_kept_only_while_it_can_help() {
+        let mut all = CatchingUp::default();
+        all.begin(PEER, 10, 1);
+        all.begin(PEER, 15, 1);
+        all.tick(Tick(1_000_000), 100, START, |_| None);
+        assert_eq!(reported(&mut all), [Some(10)], "the first transfer is under way");
+        all.sent(PEER, None, Tick(1_000_000));
+        assert_eq!(reported(&mut all), [None], "it failed");
+
+        let mut all = after_snapshot();
+        all.tick(Tick(19_000), 100, START, |_| Some(40));
+        assert_eq!(reported(&mut all), [Some(40)]);
+        all.tick(Tick(38_999), 100, START, |_| Some(40));
+        assert!(reported(&mut all).is_empty());
+        all.tick(Tick(39_000), 100, START, |_| Some(40));
+        assert_eq!(reported(&mut all), [None], "it is idle");
+
+        let mut all = after_snapshot();
+        all.tick(Tick(1), 100, START, |_| Some(START));
+        assert!(!all.covers(PEER, 20), "it has caught up");
     }
 }

@@ -6,8 +6,7 @@
 //!   committed, applied and durable in the state.
 //! - Only [`Log::truncate`] and [`Log::reset`] remove entries at the end.
 
-use super::catching_up::Retained;
-use crate::contract::{Entry, Proposal};
+use crate::contract::{Entry, Limits, Proposal};
 use crate::entries::{Entries, cost};
 use std::collections::VecDeque;
 use std::fmt;
@@ -241,7 +240,9 @@ impl Log {
 
     /// How far the log should be dropped, if enough of it is durable in the state: in steps, since each
     /// costs a record.
-    pub fn spare(&self, durable: u64, Retained { bytes, entries }: Retained) -> Option<u64> {
+    pub fn spare(&self, durable: u64, limits: &Limits) -> Option<u64> {
+        let (bytes, entries) =
+            (limits.retained_bytes_max as u64, limits.retained_entries_max as u64);
         let durable = durable.min(self.last);
         let enough = durable > self.start + entries + entries / 8
             || self.bytes(self.start, durable) > bytes + bytes / 8;

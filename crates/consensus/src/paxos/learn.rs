@@ -15,6 +15,7 @@ use crate::contract::{Entry, Role, WriteSeq};
 use crate::entries::Entries;
 use crate::event::{Event, SnapshotReason};
 use crate::member::Member;
+use crate::parts::catching_up::Source;
 use synod_base::{NodeId, Tick, planted};
 
 /// What this node lacks.
@@ -157,12 +158,23 @@ impl Member<Paxos> {
         if self.lead.is_none() || !self.own.members.contains(from) {
             return;
         }
-        if slot <= self.own.slots.start() {
-            let why = SnapshotReason::BelowLog { next: slot, first: self.own.slots.start() + 1 };
-            return self.send_snapshot(from, why);
-        }
-        let commit = self.own.slots.commit();
-        let entries = self.own.slots.row(slot, commit, self.limits.append_bytes_max as u64);
+        let (start, commit) = (self.own.slots.start(), self.own.slots.commit());
+        let max = self.limits.append_bytes_max as u64;
+        // Slot 0 asks for the state itself.
+        let source = match slot.checked_sub(1) {
+            Some(prev) => self.catching_up.source(from, prev, start, &mut self.out),
+            None => Source::Memory,
+        };
+        let entries = match source {
+            Source::Journal(window) => window.entries(slot, window.last(), max),
+            // It is answered when the read ends.
+            Source::Reading => return,
+            Source::Memory if slot <= start => {
+                let why = SnapshotReason::BelowLog { next: slot, first: start + 1 };
+                return self.send_snapshot(from, why);
+            }
+            Source::Memory => self.own.slots.row(slot, commit, max),
+        };
         if !entries.is_empty() {
             self.send(from, Body::Chosen { commit, first: slot, entries }, WriteSeq(0));
         }

@@ -397,6 +397,10 @@ impl Rules for Paxos {
         m.ask_again();
     }
 
+    fn backlog_read(m: &mut Member<Paxos>, to: NodeId, next: u64) {
+        m.on_fetch(to, next);
+    }
+
     fn is_ready(m: &Member<Paxos>) -> bool {
         let early = planted("paxos: a read before the own first slot is chosen");
         m.own_chosen() || (m.role == Role::Leader && early)

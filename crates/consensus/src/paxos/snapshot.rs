@@ -13,12 +13,12 @@ use super::members::Eras;
 use crate::contract::{Output, SnapshotMeta};
 use crate::event::{Event, SnapshotReason};
 use crate::member::Member;
-use crate::parts::catching_up::Retained;
 use synod_base::NodeId;
 
 impl Member<Paxos> {
     pub(super) fn compact(&mut self) {
-        let Retained { bytes, entries } = self.catching_up.retained(&self.limits);
+        let bytes = self.limits.retained_bytes_max as u64;
+        let entries = self.limits.retained_entries_max as u64;
         let start = self.own.slots.start();
         // In steps, since each costs a record.
         let enough = self.durable.saturating_sub(start) > entries + entries / 8
@@ -65,7 +65,8 @@ impl Member<Paxos> {
             return;
         }
         self.event(Event::SnapshotNeeded { to, why });
-        self.catching_up.begin(to);
+        let start = self.own.slots.start();
+        self.catching_up.begin(to, start, self.own.slots.term(start).unwrap_or(0));
         self.out.push(Output::NeedSnapshot { to });
     }
 

@@ -59,7 +59,7 @@ impl Member<Raft> {
             let (next, first) = (last_index + 1, self.own.log.first());
             let why = SnapshotReason::BelowLog { next, first };
             self.event(Event::SnapshotNeeded { to: from, why });
-            self.catching_up.begin(from);
+            self.catching_up.begin(from, self.own.log.start(), self.own.log.start_term());
             return self.out.push(Output::NeedSnapshot { to: from });
         }
         let (prev_index, prev_term) = self.own.log.agree(last_index, last_term);

@@ -17,6 +17,7 @@ use crate::contract::{Entry, EntryKind, Output, Outputs, WriteSeq};
 use crate::entries::Entries;
 use crate::event::{Event, SnapshotReason};
 use crate::member::{Lead, Member, message_to};
+use crate::parts::catching_up::Source;
 use crate::parts::progress::{Phase, Progress};
 use synod_base::{NodeId, planted};
 
@@ -51,22 +52,28 @@ impl Member<Raft> {
                 if replicating && prev_index >= self.own.log.last() {
                     break;
                 }
-                let Some(prev_term) = self.own.log.term(prev_index) else {
-                    if p.try_start(self.own.log.start()) {
+                let start = self.own.log.start();
+                let log = match self.catching_up.source(to, prev_index, start, &mut self.out) {
+                    Source::Memory => &self.own.log,
+                    Source::Journal(window) => window,
+                    Source::Reading => break,
+                };
+                let Some(prev_term) = log.term(prev_index) else {
+                    if p.try_start(start) {
                         continue;
                     }
                     let why =
                         SnapshotReason::BelowLog { next: p.next(), first: self.own.log.first() };
                     p.snapshot();
                     self.out.push(Output::Event(Event::SnapshotNeeded { to, why }));
-                    self.catching_up.begin(to);
+                    self.catching_up.begin(to, start, self.own.log.start_term());
                     self.out.push(Output::NeedSnapshot { to });
                     break;
                 };
                 let max = self.limits.append_bytes_max as u64;
-                let entries = self.own.log.entries(prev_index + 1, self.own.log.last(), max);
+                let entries = log.entries(prev_index + 1, log.last(), max);
                 let last = prev_index + entries.len() as u64;
-                let bytes = self.own.log.bytes(prev_index, last);
+                let bytes = log.bytes(prev_index, last);
                 p.sent(last, bytes, self.now, self.limits.heartbeat_ms);
                 p.commit_sent = self.own.commit.min(last);
                 let body = Body::Append { prev_index, prev_term, commit: self.own.commit, entries };

@@ -17,9 +17,7 @@ use synod_base::NodeId;
 
 impl Member<Raft> {
     pub(super) fn compact(&mut self) {
-        if let Some(upto) =
-            self.own.log.spare(self.durable, self.catching_up.retained(&self.limits))
-        {
+        if let Some(upto) = self.own.log.spare(self.durable, &self.limits) {
             self.drop_to(upto);
         }
     }

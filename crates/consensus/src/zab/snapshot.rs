@@ -22,9 +22,7 @@ use synod_base::NodeId;
 
 impl Member<Zab> {
     pub(super) fn compact(&mut self) {
-        if let Some(upto) =
-            self.own.log.spare(self.durable, self.catching_up.retained(&self.limits))
-        {
+        if let Some(upto) = self.own.log.spare(self.durable, &self.limits) {
             self.drop_to(upto);
         }
     }

@@ -23,6 +23,7 @@ use crate::contract::{Entry, EntryKind, Output, Role, WriteSeq};
 use crate::entries::Entries;
 use crate::event::{Event, SnapshotReason, SyncMethod};
 use crate::member::{Member, message_to};
+use crate::parts::catching_up::Source;
 use crate::parts::progress::{Phase, Progress};
 use bytes::Bytes;
 use synod_base::{NodeId, Tick, planted};
@@ -33,12 +34,15 @@ impl Member<Zab> {
         let (start, now) = (self.own.log.start(), self.now);
         let settled = rank.current == self.own.accepted;
         let agree = self.own.log.agree(rank.index, rank.term).0;
-        let at = if settled { rank.index.min(self.own.log.last()) } else { agree };
+        // The peer checks the epoch of that place itself, as it does with any other.
+        let in_journal = rank.index < start && self.catching_up.covers(to, rank.index);
+        let too_old = rank.index < start && !in_journal;
+        let at = if settled || in_journal { rank.index.min(self.own.log.last()) } else { agree };
         let Some(peer) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&to)) else { return };
         if let Some(s) = &peer.session {
             let waits = match s.phase() {
                 Phase::Probe { quiet_until } => s.next() == at + 1 && now < quiet_until,
-                Phase::Snapshot => rank.index < start,
+                Phase::Snapshot => too_old,
                 Phase::Replicate => false,
             };
             if waits {
@@ -48,7 +52,7 @@ impl Member<Zab> {
         let mut session = Progress::new(at, now);
         peer.told = None;
         peer.trunc = at < rank.index;
-        if rank.index < start {
+        if too_old {
             session.snapshot();
             peer.session = Some(session);
             return self.need_snapshot(to, rank.index + 1);
@@ -61,7 +65,7 @@ impl Member<Zab> {
     pub(super) fn need_snapshot(&mut self, to: NodeId, next: u64) {
         let why = SnapshotReason::BelowLog { next, first: self.own.log.first() };
         self.event(Event::SnapshotNeeded { to, why });
-        self.catching_up.begin(to);
+        self.catching_up.begin(to, self.own.log.start(), self.own.log.start_term());
         self.out.push(Output::NeedSnapshot { to });
     }
 
@@ -80,19 +84,20 @@ impl Member<Zab> {
                 if flows && prev_index >= self.own.log.last() {
                     break;
                 }
-                let Some(prev_term) = self.own.log.term(prev_index) else {
+                let start = self.own.log.start();
+                let log = match self.catching_up.source(to, prev_index, start, &mut self.out) {
+                    Source::Memory => &self.own.log,
+                    Source::Journal(window) => window,
+                    Source::Reading => break,
+                };
+                let Some(prev_term) = log.term(prev_index) else {
                     too_old.push((to, s.next()));
                     s.snapshot();
                     break;
                 };
-                let entries = self.own.log.entries(prev_index + 1, self.own.log.last(), max);
+                let entries = log.entries(prev_index + 1, log.last(), max);
                 let last = prev_index + entries.len() as u64;
-                s.sent(
-                    last,
-                    self.own.log.bytes(prev_index, last),
-                    self.now,
-                    self.limits.heartbeat_ms,
-                );
+                s.sent(last, log.bytes(prev_index, last), self.now, self.limits.heartbeat_ms);
                 let body = if flows {
                     peer.commit_sent = commit.min(last);
                     Body::Propose { prev_index, commit, entries }

@@ -212,7 +212,14 @@ impl Node {
                     fx.push(Effect::ReadReady { tickets, index });
                 }
                 Output::NeedSnapshot { to } => fx.push(Effect::NeedSnapshot { to }),
-                Output::Members(_) => {}
+                Output::ReadJournal { to, from, upto } => {
+                    // A few at a time, so that a backlog takes several reads.
+                    let wanted = |e: &&Entry| (from..=upto).contains(&e.index);
+                    let entries =
+                        self.state.applied.iter().filter(wanted).take(4).cloned().collect();
+                    inputs.push_back(Input::JournalRead { to, from, entries });
+                }
+                Output::Members(_) | Output::KeepJournal { .. } => {}
                 Output::Event(e) => fx.push(Effect::Event(e)),
             }
         }

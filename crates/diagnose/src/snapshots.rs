@@ -1,0 +1,45 @@
+//! Snapshot transfers that are under way.
+
+use crate::judge::{Warning, told};
+use crate::signals::Node;
+
+const MIB: f64 = (1 << 20) as f64;
+const REMEDY: &str = "nothing, as long as the amount grows; keep the sender running, or the transfer \
+                      starts again";
+
+pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
+    let mut all = Vec::new();
+    for (sender, signals) in told(nodes) {
+        for transfer in &signals.snapshots {
+            let receiver = nodes.iter().find(|node| node.id == transfer.to);
+            let what = format!(
+                "{} is sending a snapshot to {}: {:.1} of about {:.1} MiB",
+                sender.name,
+                receiver.map_or(&transfer.to, |node| &node.name),
+                transfer.sent_bytes as f64 / MIB,
+                transfer.total_bytes.max(transfer.sent_bytes) as f64 / MIB,
+            );
+            all.push(Warning { what, remedy: REMEDY.into() });
+        }
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Signals, SnapshotTransfer};
+
+    #[test]
+    fn a_transfer_is_shown_with_its_receiver_and_progress() {
+        let transfer =
+            SnapshotTransfer { to: "b".into(), sent_bytes: 3 << 19, total_bytes: 40 << 20 };
+        let signals = Some(Signals { snapshots: vec![transfer], ..Signals::default() });
+        let nodes = [
+            Node { name: "n1".into(), signals, ..Node::default() },
+            Node { id: "b".into(), name: "n2".into(), ..Node::default() },
+        ];
+        let found: Vec<String> = warnings(&nodes).into_iter().map(|w| w.what).collect();
+        assert_eq!(found, ["n1 is sending a snapshot to n2: 1.5 of about 40.0 MiB"]);
+    }
+}

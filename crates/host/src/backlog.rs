@@ -1,0 +1,106 @@
+//! Keeps old journal segments for members that catch up after a snapshot, and reads them back.
+
+use crate::core_loop::{MAIN_CELL, ToCore};
+use crate::disk::FileDisk;
+use crate::mailbox::Mailbox;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use synod_base::NodeId;
+use synod_consensus::{Entries, committed_entries};
+use synod_wal::{Journal, JournalError, ReadPlan, SegmentIndex};
+
+/// Most bytes of journal that are kept for other members.
+const KEPT_BYTES_MAX: u64 = 4 << 30;
+/// Free space that a backlog never touches. It takes at most half of the rest.
+const FREE_BYTES_MIN: u64 = 256 << 20;
+/// Most segments deleted between two appends, which wait meanwhile.
+const DROPPED_AT_ONCE: u64 = 4;
+
+/// How many bytes may be kept, with `kept` of them on a disk that has `free` left.
+fn budget(kept: u64, free: u64) -> u64 {
+    (kept.saturating_add(free).saturating_sub(FREE_BYTES_MIN) / 2).min(KEPT_BYTES_MAX)
+}
+
+/// Owned by the journal's thread.
+pub(crate) struct Backlog {
+    pub index: SegmentIndex,
+    pub dir: PathBuf,
+    pub node: NodeId,
+    pub segment_bytes: u64,
+}
+
+impl Backlog {
+    /// How many segments the journal has that recovery does not need.
+    pub fn extra_segments(&self, journal: &Journal<FileDisk>) -> u64 {
+        journal.segments().first().map_or(0, |oldest| self.index.needed().saturating_sub(*oldest))
+    }
+
+    /// Deletes some of the segments that nobody needs, or that there is no room for.
+    pub fn trim(&mut self, journal: &mut Journal<FileDisk>) -> Result<(), JournalError> {
+        let extra = self.extra_segments(journal);
+        if extra == 0 {
+            return Ok(());
+        }
+        let free = crate::machine::disk(&self.dir).map_or(0, |(_, free)| free);
+        let first = self.index.trim(budget(extra * self.segment_bytes, free) / self.segment_bytes);
+        let oldest = journal.segments()[0];
+        if first > oldest {
+            journal.drop_before(first.min(oldest + DROPPED_AT_ONCE))?;
+        }
+        Ok(())
+    }
+
+    /// Reads on a thread of its own, so that neither the core nor appends wait. It always answers.
+    pub fn read(&self, to: NodeId, from: u64, upto: u64, mailbox: &Arc<Mailbox<ToCore>>) {
+        let (plan, dir, node) = (self.index.plan(from, upto), self.dir.clone(), self.node);
+        let core = mailbox.clone();
+        let run = move || core.push(answer(to, from, read_entries(&plan, &dir, node)));
+        if let Err(error) = std::thread::Builder::new().name("journal-read".into()).spawn(run) {
+            mailbox.push(answer(to, from, Err(error)));
+        }
+    }
+}
+
+fn read_entries(plan: &ReadPlan, dir: &Path, node: NodeId) -> io::Result<Entries> {
+    let records = plan.read(&mut FileDisk::open(dir)?, node.0)?;
+    let records = records.into_iter().filter(|r| r.cell == MAIN_CELL).map(|r| r.bytes);
+    let entries = committed_entries(records, plan.from, plan.upto)
+        .map_err(|e| io::Error::other(e.to_string()))?;
+    if entries.is_empty() {
+        return Err(io::Error::other("the backlog outgrew its share of the disk"));
+    }
+    Ok(entries)
+}
+
+fn answer(to: NodeId, from: u64, read: io::Result<Entries>) -> ToCore {
+    match &read {
+        Ok(entries) => tracing::info!(
+            peer = %to,
+            index = from,
+            count = entries.len(),
+            "read a member's backlog from the journal"
+        ),
+        Err(error) => tracing::warn!(
+            peer = %to,
+            index = from,
+            error = %error,
+            "cannot read a member's backlog, so it needs another snapshot"
+        ),
+    }
+    ToCore::JournalRead { to, from, entries: read.unwrap_or_default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_backlog_gives_way_when_the_disk_is_short() {
+        assert_eq!(budget(0, 1 << 40), KEPT_BYTES_MAX);
+        assert_eq!(budget(0, FREE_BYTES_MIN + 200), 100);
+        assert_eq!(budget(100, FREE_BYTES_MIN + 100), 100, "using it does not shrink it");
+        assert_eq!(budget(100, FREE_BYTES_MIN), 50, "other writers do");
+        assert_eq!(budget(100, 0), 0);
+    }
+}

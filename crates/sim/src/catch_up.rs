@@ -1,0 +1,82 @@
+//! A member whose snapshot stalls while clients write catches up from the sender's journal.
+
+use crate::machine::limits;
+use crate::picture::Picture;
+use crate::scenario::{Faults, Scenario};
+use crate::world::World;
+use synod_cell::CellStatus;
+use synod_consensus::Protocol;
+
+/// How many entries the sender drops from memory during the transfer.
+const BACKLOG: u64 = 150;
+/// Shorter than a message takes, so that the test sees a transfer before it can end.
+const STEP_US: u64 = 50;
+
+fn status(world: &World, who: usize) -> CellStatus {
+    world.machines[who].up.as_ref().expect("it runs").cell.status()
+}
+
+/// Runs until `done`, for less time than a silent transfer is given up after.
+fn until(world: &mut World, what: &str, done: impl Fn(&World) -> bool) {
+    let end = world.now + 9_000_000;
+    while !done(world) {
+        assert!(world.now < end, "{}: never: {what}", world.scenario.protocol);
+        let next = world.now + STEP_US;
+        world.run_until(next).expect("no rule is broken");
+    }
+}
+
+fn scenario(protocol: Protocol) -> Scenario {
+    let calm = |seed| Scenario {
+        faults: Faults::default(),
+        clients: 10,
+        file_clients: 0,
+        ..Scenario::of_seed(protocol, 3, seed)
+    };
+    let short_log = |s: &Scenario| limits(s).consensus.retained_entries_max == 20;
+    (0..100).map(calm).find(short_log).expect("a seed with a short log")
+}
+
+fn one_snapshot_is_enough(protocol: Protocol) {
+    let mut world = World::new(scenario(protocol), Picture::of(0, 0));
+    world.run_until(1_000_000).expect("no rule is broken");
+    let leader = world.leader().expect("a leader");
+    let (member, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    world.asked = Some(leader);
+
+    let left_at = status(&world, leader).consensus.last;
+    world.kill(member, false);
+    until(&mut world, "the log moves on", |w| status(w, leader).consensus.first > left_at + 50);
+    world.start_process(member).expect("it starts");
+    until(&mut world, "a transfer begins", |w| !status(w, leader).snapshots.is_empty());
+
+    let index = status(&world, leader).snapshots[0].index;
+    world.network.keep_only(3, |from, to| from != member && to != member);
+    until(&mut world, "the backlog leaves the sender's memory", |w| {
+        status(w, leader).consensus.first > index + BACKLOG
+    });
+    assert_eq!(status(&world, leader).snapshots[0].index, index, "the same transfer goes on");
+
+    world.network.heal();
+    let target = status(&world, other).applied + BACKLOG;
+    until(&mut world, "the member catches up", |w| status(w, member).applied >= target);
+    let lines = world.picture.into_lines();
+    let count = |what: &str| lines.iter().filter(|line| line.contains(what)).count();
+    assert_eq!(count("installed a snapshot from"), 1, "{protocol}");
+    assert!(count("reads a backlog from its journal") > 0, "{protocol}");
+}
+
+#[test]
+fn raft_needs_one_snapshot() {
+    one_snapshot_is_enough(Protocol::Raft);
+}
+
+#[test]
+fn paxos_needs_one_snapshot() {
+    one_snapshot_is_enough(Protocol::Paxos);
+}
+
+#[test]
+fn zab_needs_one_snapshot() {
+    one_snapshot_is_enough(Protocol::Zab);
+}
