@@ -304,7 +304,7 @@ impl<R: Rules> Member<R> {
                 self.catching_up.tick(self.now, self.limits.election_ms, self.applied, holds);
             }
             Input::SnapshotSent { to, installed } => {
-                self.catching_up.sent(*to, *installed, self.now)
+                self.catching_up.sent(*to, *installed, self.now);
             }
             Input::SnapshotInstalled(_) => self.catching_up.clear(),
             _ => {}
