@@ -108,7 +108,9 @@ impl<const WHICH: u8> Replica for Synod<WHICH> {
                     }
                 }
                 Output::Refused { why, .. } => return Err(format!("refused: {why:?}").into()),
-                Output::NeedSnapshot { to } | Output::ReadJournal { to, .. } => return Err(format!("{to} wants the state").into()),
+                Output::NeedSnapshot { to } | Output::ReadJournal { to, .. } => {
+                    return Err(format!("{to} wants the state").into());
+                }
                 Output::Write { .. }
                 | Output::Accepted { .. }
                 | Output::ReadReady { .. }
