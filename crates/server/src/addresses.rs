@@ -29,7 +29,7 @@ const OBJECTS: &str = "listen-s3-urls";
 const ZOOKEEPER: &str = "listen-zookeeper-urls";
 
 /// All that Synod listens on.
-pub const KINDS: [Kind; 11] = [
+pub const KINDS: [Kind; 12] = [
     Kind {
         setting: CLIENTS,
         port: "2379",
@@ -80,6 +80,12 @@ pub const KINDS: [Kind; 11] = [
         whom: "everybody",
     },
     Kind {
+        setting: "`synod proxy --public-listen`",
+        port: "none",
+        serves: "clients that you do not trust: [routes](../use/balancing.md#a-listener-for-the-public), and nothing else",
+        whom: "everybody",
+    },
+    Kind {
         setting: "`synod proxy --pages`",
         port: "8404",
         serves: "its page and metrics, and Consul's API to read services; with `--register`, to register them",
@@ -95,7 +101,7 @@ pub const KINDS: [Kind; 11] = [
         setting: "`synod worker --listen`",
         port: "2378",
         serves: "the nodes: what [jobs](../use/jobs.md) have written",
-        whom: "whoever has the worker's key, which is in its tasks' records",
+        whom: "whoever has a node's ticket for the task; without users, whoever has the key in its tasks' records",
     },
 ];
 

@@ -2,9 +2,10 @@
 //! this one.
 //!
 //! Whoever may write jobs can name any address as a task's. So this node shows no certificate or token of
-//! its own there, and passes on only what is marked as a task's output.
+//! its own there, only a ticket for that one run, and passes on only what is marked as a task's output.
 
 use crate::job_load::{asked, read};
+use crate::job_tickets;
 use crate::jobs::{self, FROM, OUTPUT};
 use crate::settings::Settings;
 use futures_util::future::join_all;
@@ -14,6 +15,7 @@ use std::time::Duration;
 use synod_client::{Access, address_of, read_page};
 use synod_host::Handle;
 use synod_http::{Caller, Front, Request, respond};
+use synod_jobs::now_ms;
 use synod_jobs::output::Stream;
 use tokio::io::AsyncReadExt;
 
@@ -26,13 +28,15 @@ const BYTES_MAX: usize = 4 << 10;
 const ANSWER_BYTES_MAX: u64 = 64 << 10;
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
-/// Adds the page.
+/// Adds the page, and those for tickets.
 pub(crate) fn route(front: &mut Front, handle: Handle, settings: &Settings) {
+    job_tickets::route(front, &handle);
     let authorities = [&settings.trusted_ca_file, &settings.peer_trusted_ca_file];
     let trusting = |file: &std::path::PathBuf| Access::default().with_tls(file, None).ok();
     let access = authorities.into_iter().find_map(trusting).unwrap_or_default();
     front.route(PAGE, jobs::needs, move |request: Request, _: Caller| {
         let (handle, access, job) = (handle.clone(), access.clone(), asked(&request));
+        let users = handle.published().users().clone();
         let sources = move || {
             let ((view, _), job) = (read(&handle)?, job?);
             let tasks = 0..view.shown(&view.jobs.get(&job)?.record).min(TASKS_MAX);
@@ -42,15 +46,19 @@ pub(crate) fn route(front: &mut Front, handle: Handle, settings: &Settings) {
             let Ok(Some(sources)) = tokio::task::spawn_blocking(sources).await else {
                 return respond(StatusCode::NOT_FOUND, "text/plain", "there is no such job\n");
             };
-            let all = sources.iter().map(|(task, (at, run))| of_task(&access, *task, at, run));
+            let all = sources.iter().map(|(task, (at, run))| {
+                let ticket = job_tickets::issue(&users, run, now_ms()).unwrap_or_default();
+                let run: String = form_urlencoded::byte_serialize(run.as_bytes()).collect();
+                of_task(&access, *task, at, format!("task={run}&ticket={ticket}"))
+            });
             let all = Value::Array(join_all(all).await).to_string();
             respond(StatusCode::OK, "application/json", all)
         }
     });
 }
 
-async fn of_task(access: &Access, task: u32, at: &str, run: &str) -> Value {
-    let last = |stream| tokio::time::timeout(ANSWER_WITHIN, last(access, at, run, stream));
+async fn of_task(access: &Access, task: u32, at: &str, query: String) -> Value {
+    let last = |stream| tokio::time::timeout(ANSWER_WITHIN, last(access, at, &query, stream));
     match tokio::join!(last(Stream::Stdout), last(Stream::Stderr)) {
         (Ok(Some(stdout)), Ok(Some(stderr))) => {
             json!({"task": task, "stdout": stdout, "stderr": stderr})
@@ -62,10 +70,9 @@ async fn of_task(access: &Access, task: u32, at: &str, run: &str) -> Value {
     }
 }
 
-async fn last(access: &Access, at: &str, run: &str, stream: Stream) -> Option<String> {
-    let run: String = form_urlencoded::byte_serialize(run.as_bytes()).collect();
-    let path = format!("{OUTPUT}?task={run}&stream={}&last={BYTES_MAX}", stream.name());
-    // A worker's address has its key.
+async fn last(access: &Access, at: &str, query: &str, stream: Stream) -> Option<String> {
+    let path = format!("{OUTPUT}?{query}&stream={}&last={BYTES_MAX}", stream.name());
+    // In a cluster that issues no tickets, a worker's address has its key.
     let who = access.header_at(at).map_or(String::new(), |who| format!("Authorization: {who}\r\n"));
     let (from, to) = tokio::io::split(access.dial(at, "http/1.1").await.ok()?);
     let bounded = tokio::io::join(from.take(ANSWER_BYTES_MAX), to);

@@ -16,6 +16,7 @@ mod guard;
 mod job_list;
 mod job_load;
 mod job_logs;
+pub mod job_tickets;
 pub mod jobs;
 mod log_tail;
 mod monitor;
@@ -33,6 +34,7 @@ pub mod settings;
 pub mod toml_file;
 mod variables;
 mod worker;
+mod worker_guard;
 mod zap;
 mod zookeeper;
 

@@ -1,6 +1,7 @@
 //! `synod worker`: a machine that works for a cluster without being a member of it.
 
 use crate::settings::Settings;
+use crate::worker_guard::{OutputGuard, Verifier};
 use crate::{Outcome, jobs, node, notify};
 use clap::Args;
 use std::net::SocketAddr;
@@ -8,10 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use synod_agent::access::{MembersArgs, access};
 use synod_client::Access;
-use synod_coord::{Kind, Need};
-use synod_http::{
-    Admission, Caller, Front, Guard, Limits, Listen, Refusal, Request, reserve_descriptors,
-};
+use synod_http::{Front, Limits, Listen, reserve_descriptors};
 use synod_jobs::{MachineSettings, Stop};
 use synod_net::{Tls, TlsOptions};
 use tokio::signal::unix::{SignalKind, signal};
@@ -51,22 +49,7 @@ pub struct WorkerArgs {
     log_format: String,
 }
 
-/// Lets in who knows the worker's key. It stands in the records of its tasks, so that who may read
-/// these can read what the tasks wrote.
-struct Keyed(String);
-
-impl Guard for Keyed {
-    fn admit(&self, request: &Request, _: Need, _: &mut Caller) -> Admission {
-        let shown = request.headers().get("authorization").map(|shown| shown.as_bytes());
-        if shown == Some(self.0.as_bytes()) {
-            return Admission::Yes;
-        }
-        let why = "ask with `synod job logs`, as a user who may read the job";
-        Admission::No(Refusal(Kind::Unauthenticated, why.into()))
-    }
-}
-
-/// The worker's key: the same after a restart, when others know it already.
+/// The worker's key, for a cluster that issues no tickets. It survives a restart, as task records do.
 fn key(data_dir: &Path) -> Outcome<String> {
     let path = data_dir.join("key");
     let failed = |e: std::io::Error| format!("{}: {e}", path.display());
@@ -111,9 +94,15 @@ async fn work(args: WorkerArgs) -> Outcome {
     let url = args.advertise_url.unwrap_or_else(|| format!("{scheme}://{}", args.listen));
     let (scheme, host) = url.split_once("://").unwrap_or((scheme, &url));
     let key = key(&args.data_dir)?;
-    let url = format!("{scheme}://worker:{key}@{host}");
-    let known = Access::default().header_at(&url).unwrap_or_default();
-    let mut front = Front::new(Keyed(known), Vec::new(), Arc::default());
+    let with_key = format!("{scheme}://worker:{key}@{host}");
+    let key_header = Access::default().header_at(&with_key).unwrap_or_default();
+    let verifier = Arc::new(Verifier::new(args.members.endpoints.clone(), access().clone()));
+    // A user in the address keeps clients from sending their own passwords there.
+    let url = match verifier.uses_tickets().await {
+        true => format!("{scheme}://worker@{host}"),
+        false => with_key,
+    };
+    let mut front = Front::new(OutputGuard { verifier, key_header }, Vec::new(), Arc::default());
     jobs::route(&mut front, &args.data_dir);
     let connections = reserve_descriptors(node::raise_descriptors());
     let limits = Limits { connections, connections_of_one: connections, streams: STREAMS };

@@ -1,8 +1,9 @@
 //! A job's output, as it is written.
 
+use super::output::Outputs;
 use super::{show, within};
 use crate::Outcome;
-use crate::client::{Connect, page};
+use crate::client::Connect;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io::Write;
@@ -11,7 +12,7 @@ use synod_agent::note;
 use synod_client::{Error, address_of};
 use synod_jobs::output::Stream;
 use synod_jobs::{End, JobRecord, Jobs, Known, Refused, TaskState, View};
-use synod_server::jobs::{FROM, OUTPUT};
+use synod_server::jobs::FROM;
 use tokio::sync::watch;
 
 /// Between two looks for more output.
@@ -47,12 +48,10 @@ impl Reader {
     }
 
     /// Prints all that is there; whether it was anything.
-    async fn print(&mut self) -> Outcome<bool> {
+    async fn print(&mut self, outputs: &Outputs) -> Outcome<bool> {
         let mut any = false;
         loop {
-            let (run, stream, at) = (&self.run, self.stream.name(), self.at);
-            let path = format!("{OUTPUT}?task={run}&stream={stream}&from={at}");
-            let asked = page::get_bytes(&self.address, &path);
+            let asked = outputs.read(&self.address, &self.run, self.stream, self.at);
             let unreached = |e| {
                 let node = address_of(&self.address);
                 format!("the node at {node} keeps this output and does not answer: {e}")
@@ -144,6 +143,7 @@ pub(super) async fn views(connect: &Connect, jobs: &Jobs) -> Outcome<watch::Rece
 
 /// A job whose output is shown.
 struct Followed {
+    outputs: Outputs,
     name: String,
     /// By task, and whether it is the standard error.
     readers: BTreeMap<(u32, bool), Reader>,
@@ -173,7 +173,7 @@ impl Followed {
                 }
                 Entry::Vacant(none) => none.insert(new()),
             };
-            match reader.print().await {
+            match reader.print(&self.outputs).await {
                 // Both of its streams are missing for the same reason.
                 Err(why) if over && self.said.get(&Some(task)) != Some(&why) => {
                     note(&why);
@@ -226,8 +226,14 @@ impl Followed {
 pub(super) async fn to_the_end(connect: &Connect, jobs: &Jobs, name: &str) -> Outcome<i32> {
     let mut views = views(connect, jobs).await?;
     let (readers, said) = (BTreeMap::new(), BTreeMap::new());
-    let mut shown =
-        Followed { name: name.into(), readers, together: false, said, since: Instant::now() };
+    let mut shown = Followed {
+        outputs: Outputs::new(connect),
+        name: name.into(),
+        readers,
+        together: false,
+        said,
+        since: Instant::now(),
+    };
     let mut interrupted = false;
     loop {
         let view = views.borrow_and_update().clone();
@@ -312,6 +318,7 @@ pub(super) async fn logs(
 
 /// Prints what the earlier runs of a task have written, or those of all instances of a service.
 pub(super) async fn earlier(
+    connect: &Connect,
     view: &View,
     name: &str,
     (task, is_error): (Option<u32>, bool),
@@ -323,6 +330,7 @@ pub(super) async fn earlier(
         (task, false) => (task.unwrap_or(0)..=task.unwrap_or(0), &[Stream::Stdout][..]),
         (task, true) => (task.unwrap_or(0)..=task.unwrap_or(0), &[Stream::Stderr][..]),
     };
+    let outputs = Outputs::new(connect);
     let mut any = false;
     for (number, task) in tasks.filter_map(|number| Some((number, view.task(name, number)?))) {
         for before in &task.before {
@@ -333,7 +341,7 @@ pub(super) async fn earlier(
                 let mut reader =
                     Reader::new(output.clone(), *stream, Stream::Stdout, String::new());
                 // The node of another run may still be there.
-                if let Err(why) = reader.print().await {
+                if let Err(why) = reader.print(&outputs).await {
                     note(&why);
                     break;
                 }
@@ -350,8 +358,14 @@ pub(super) async fn earlier(
 async fn logs_of_service(connect: &Connect, jobs: &Jobs, name: &str, goes_on: bool) -> Outcome {
     let mut views = views(connect, jobs).await?;
     let (readers, said) = (BTreeMap::new(), BTreeMap::new());
-    let mut shown =
-        Followed { name: name.into(), readers, together: true, said, since: Instant::now() };
+    let mut shown = Followed {
+        outputs: Outputs::new(connect),
+        name: name.into(),
+        readers,
+        together: true,
+        said,
+        since: Instant::now(),
+    };
     loop {
         let view = views.borrow_and_update().clone();
         let known = view.jobs.get(name).ok_or_else(|| Refused::Unknown(name.into()).to_string())?;
@@ -380,6 +394,7 @@ async fn logs_of_task(
     goes_on: bool,
 ) -> Outcome {
     let mut views = views(connect, jobs).await?;
+    let outputs = Outputs::new(connect);
     let mut reader: Option<Reader> = None;
     loop {
         let view = views.borrow_and_update().clone();
@@ -395,7 +410,7 @@ async fn logs_of_task(
                 reader = Some(Reader::new((address, run), stream, Stream::Stdout, String::new()));
             }
             if let Some(reader) = &mut reader {
-                reader.print().await?;
+                reader.print(&outputs).await?;
             }
         } else if !goes_on {
             let state = show::state_of(&view, &known.record, task);

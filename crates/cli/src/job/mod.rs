@@ -7,6 +7,7 @@ mod follow;
 mod hold;
 mod near;
 mod nodes;
+pub(crate) mod output;
 mod reach;
 mod show;
 mod size;
@@ -213,7 +214,13 @@ impl JobArgs {
                 show::job(&connect, &within(&connect, jobs.view()).await?, &job)
             }
             JobCommand::Logs { job, task, stderr, earlier: true, .. } => {
-                follow::earlier(&within(&connect, jobs.view()).await?, &job, (task, stderr)).await
+                follow::earlier(
+                    &connect,
+                    &within(&connect, jobs.view()).await?,
+                    &job,
+                    (task, stderr),
+                )
+                .await
             }
             JobCommand::Logs { job, task, stderr, follow, .. } => {
                 follow::logs(&connect, &jobs, &job, (task, stderr), follow).await

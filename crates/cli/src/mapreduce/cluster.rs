@@ -68,7 +68,7 @@ pub async fn run(connect: &Connect, job: &Prepared, screen: &Arc<Screen>) -> Res
     }
     let store = job.buckets.as_ref().map(|buckets| Store::ask(plan, buckets)).unwrap_or_default();
     let tasks = Tasks::of(plan);
-    let (progress, begun) = (Progress::default(), Instant::now());
+    let (progress, begun) = (Progress::new(connect), Instant::now());
     let mut run = Run { jobs, job, store, tasks, rounds: Vec::new(), screen, progress, begun };
     let view = loop {
         let view = tokio::time::timeout(within, run.jobs.view()).await.map_err(|_| late())?;

@@ -1,11 +1,12 @@
 //! How much a job's tasks have read on their nodes. Each tells it on its standard output, which its
 //! node shows.
 
-use crate::client::page;
+use crate::client::Connect;
+use crate::job::output::Outputs;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
-use synod_server::jobs::OUTPUT;
+use synod_jobs::output::Stream;
 use tokio::task::JoinSet;
 
 /// Between two questions.
@@ -25,14 +26,20 @@ struct Told {
 }
 
 /// See the file's header.
-#[derive(Default)]
 pub struct Progress {
+    outputs: Outputs,
     told: Arc<Mutex<BTreeMap<String, Told>>>,
     asked: JoinSet<()>,
     last: Option<Instant>,
 }
 
 impl Progress {
+    /// Starts without knowledge of any run.
+    pub fn new(connect: &Connect) -> Progress {
+        let outputs = Outputs::new(connect);
+        Progress { outputs, told: Arc::default(), asked: JoinSet::new(), last: None }
+    }
+
     /// How much a run has read, as far as that is known.
     pub fn of(&self, run: &str) -> u64 {
         let told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
@@ -53,12 +60,12 @@ impl Progress {
         running.sort_by_key(|(_, run)| told.get(run).map_or(0, |told| told.at));
         drop(told);
         for (address, run) in running.into_iter().take(ASKED_AT_ONCE) {
-            let told = self.told.clone();
+            let (told, outputs) = (self.told.clone(), self.outputs.clone());
             self.asked.spawn(async move {
                 let before = told.lock().unwrap_or_else(PoisonError::into_inner).get(&run).copied();
                 let Told { at, read } = before.unwrap_or_default();
-                let path = format!("{OUTPUT}?task={run}&stream=stdout&from={at}");
-                let asked = tokio::time::timeout(ANSWER_WITHIN, page::get_bytes(&address, &path));
+                let request = outputs.read(&address, &run, Stream::Stdout, at);
+                let asked = tokio::time::timeout(ANSWER_WITHIN, request);
                 let Ok(Ok((200, _, text))) = asked.await else { return };
                 let now = Told { at: at + text.len() as u64, read: last(&text).unwrap_or(read) };
                 told.lock().unwrap_or_else(PoisonError::into_inner).insert(run, now);

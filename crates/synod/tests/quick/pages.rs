@@ -145,6 +145,23 @@ fn every_page_asks_who_wants_it() {
         let args = ["-so", "/dev/null", "-w", "%{http_code}", "-u", user, &page];
         assert_eq!(output(Path::new("curl"), &args).1, "401", "{user:?}");
     }
+    // Its records hold no key, and a ticket ends with the right that it was issued for.
+    let curl = |args: &[&str]| output(Path::new("curl"), &[&["-s"][..], args].concat()).1;
+    let key = std::fs::read_to_string(dir.path().join("worker/key")).expect("the worker's key");
+    let records = ctl(&["--user", "root:root", "get", "synod/job/", "--prefix"]).1;
+    assert!(records.contains("://worker@") && !records.contains(&key), "{records}");
+    let console = curl(&["-u", "jobs:jobs", &format!("{client_url}/synod/job/logs?job=hello")]);
+    assert!(console.contains(r#""stdout":"hello\n""#), "{console}");
+    let code =
+        |user: &str, url: &str| curl(&["-o", "/dev/null", "-w", "%{http_code}", "-u", user, url]);
+    assert_eq!(code(&format!("worker:{key}"), &page), "401");
+    let issue = format!("{client_url}/synod/job/ticket?task=hello.0.1");
+    assert_eq!(code("few:few", &issue), "403");
+    assert!(ctl(&["--user", "root:root", "user", "grant-role", "push", "jobs"]).0);
+    let with_ticket = format!("{page}&ticket={}", curl(&["-u", "push:push", &issue]));
+    assert_eq!(code("x:x", &with_ticket), "404", "admitted, but no run has that name");
+    assert!(ctl(&["--user", "root:root", "user", "delete", "push"]).0);
+    assert_eq!(code("x:x", &with_ticket), "401");
     // Who may not know is not told that nobody is there.
     let few = ["--endpoints", &address, "--user", "few:few"];
     for command in [&["doctor"][..], &["query", "up"], &["top", "--once"], &["alerts"]] {

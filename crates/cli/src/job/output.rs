@@ -1,0 +1,59 @@
+//! Fetches a task's output from the node or worker that keeps it, with a ticket if one is required.
+
+use crate::client::{Connect, page};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use synod_client::Page;
+use synod_jobs::output::Stream;
+use synod_server::job_tickets::ISSUE;
+use synod_server::jobs::OUTPUT;
+
+/// Tickets that are remembered; a command may follow a service for months.
+const TICKETS_MAX: usize = 20_000;
+
+/// Clones share their tickets.
+#[derive(Clone)]
+pub(crate) struct Outputs {
+    connect: Arc<Connect>,
+    /// By the name of the run.
+    tickets: Arc<Mutex<BTreeMap<String, String>>>,
+}
+
+impl Outputs {
+    pub(crate) fn new(connect: &Connect) -> Outputs {
+        Outputs { connect: Arc::new(connect.clone()), tickets: Arc::default() }
+    }
+
+    fn tickets(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
+        self.tickets.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reads a stream of a run from an offset.
+    pub(crate) async fn read(
+        &self,
+        address: &str,
+        run: &str,
+        stream: Stream,
+        from: u64,
+    ) -> std::io::Result<Page> {
+        let path = format!("{OUTPUT}?task={run}&stream={}&from={from}&ticket=", stream.name());
+        let known = self.tickets().get(run).cloned().unwrap_or_default();
+        let response = page::get_bytes(address, &format!("{path}{known}")).await?;
+        if response.0 != 401 {
+            return Ok(response);
+        }
+        let accept = |status: u16, body: String| if status == 200 { Ok(body) } else { Err(body) };
+        let issued = page::first(&self.connect, &format!("{ISSUE}?task={run}"), accept).await;
+        let Ok((_, ticket)) = issued else { return Ok(response) };
+        self.remember(run, &ticket);
+        page::get_bytes(address, &format!("{path}{ticket}")).await
+    }
+
+    fn remember(&self, run: &str, ticket: &str) {
+        let mut tickets = self.tickets();
+        if tickets.len() >= TICKETS_MAX {
+            tickets.clear();
+        }
+        tickets.insert(run.to_owned(), ticket.to_owned());
+    }
+}

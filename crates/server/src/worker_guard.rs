@@ -1,0 +1,152 @@
+//! Decides who may read the output that a worker keeps.
+//!
+//! In a cluster with users, only a [ticket](crate::job_tickets) counts. The worker's key counts while the
+//! cluster issues no tickets: it has no users, or its nodes are too old. Without an answer from a node,
+//! nobody is admitted.
+
+use crate::job_tickets::{INVALID, NO_USERS, VALID, VERIFY, parameter};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+use synod_client::{Access, address_of, read_page};
+use synod_coord::{Kind, Need};
+use synod_http::{Admission, Caller, Guard, Refusal, Request};
+
+/// How long one node may take to verify a ticket.
+const VERIFY_WITHIN: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Verdict {
+    Valid,
+    Invalid,
+    /// The cluster issues no tickets.
+    NoTickets,
+    NoAnswer,
+}
+
+/// Asks the cluster's nodes about tickets.
+pub(crate) struct Verifier {
+    endpoints: Vec<String>,
+    access: Access,
+    /// The endpoint that answered last, and is asked first.
+    preferred: AtomicUsize,
+    /// Set once a node has judged a ticket, so that an older node cannot make the key count again.
+    has_seen_tickets: AtomicBool,
+}
+
+impl Verifier {
+    pub(crate) fn new(endpoints: Vec<String>, access: Access) -> Verifier {
+        let (preferred, has_seen_tickets) = (AtomicUsize::new(0), AtomicBool::new(false));
+        Verifier { endpoints, access, preferred, has_seen_tickets }
+    }
+
+    /// Whether the cluster is known to issue tickets.
+    pub(crate) async fn uses_tickets(&self) -> bool {
+        self.verify("", "").await == Verdict::Invalid
+    }
+
+    async fn verify(&self, run: &str, ticket: &str) -> Verdict {
+        let path = format!("{VERIFY}?task={}&ticket={}", encoded(run), encoded(ticket));
+        let (first, count) = (self.preferred.load(Relaxed), self.endpoints.len());
+        let mut fallback = Verdict::NoAnswer;
+        for offset in 0..count {
+            let index = (first + offset) % count;
+            let asked =
+                tokio::time::timeout(VERIFY_WITHIN, self.ask(&self.endpoints[index], &path));
+            let Ok(Some((status, body))) = asked.await else { continue };
+            let verdict = match (status, body.as_str()) {
+                (200, VALID) => Verdict::Valid,
+                (200, INVALID) => Verdict::Invalid,
+                (200, NO_USERS) => Verdict::NoTickets,
+                // A node without the page.
+                (401 | 403 | 404, _) if !self.has_seen_tickets.load(Relaxed) => {
+                    fallback = Verdict::NoTickets;
+                    continue;
+                }
+                _ => continue,
+            };
+            self.preferred.store(index, Relaxed);
+            self.has_seen_tickets.fetch_or(verdict != Verdict::NoTickets, Relaxed);
+            return verdict;
+        }
+        fallback
+    }
+
+    /// Sends no password: a refusal of the worker's own user would look like a node without the page.
+    async fn ask(&self, endpoint: &str, path: &str) -> Option<(u16, String)> {
+        let stream = self.access.dial(endpoint, "http/1.1").await.ok()?;
+        let (status, _, body) = read_page(stream, address_of(endpoint), path, "").await.ok()?;
+        Some((status, String::from_utf8(body).ok()?))
+    }
+}
+
+fn encoded(text: &str) -> String {
+    form_urlencoded::byte_serialize(text.as_bytes()).collect()
+}
+
+/// The guard of a worker's address.
+pub(crate) struct OutputGuard {
+    pub(crate) verifier: Arc<Verifier>,
+    /// The `Authorization` header that holds the worker's key.
+    pub(crate) key_header: String,
+}
+
+impl Guard for OutputGuard {
+    fn admit(&self, request: &Request, _: Need, caller: &mut Caller) -> Admission {
+        let header = request.headers().get("authorization");
+        let has_key = header.is_some_and(|header| header.as_bytes() == self.key_header.as_bytes());
+        let (run, ticket) = (parameter(request, "task"), parameter(request, "ticket"));
+        if !has_key && ticket.is_empty() {
+            return Admission::No(refusal(Verdict::Invalid));
+        }
+        let (verifier, who) = (self.verifier.clone(), caller.who.clone());
+        Admission::Later(Box::pin(async move {
+            match verifier.verify(&run, &ticket).await {
+                Verdict::Valid => Ok(who),
+                Verdict::NoTickets if has_key => Ok(who),
+                other => Err(refusal(other)),
+            }
+        }))
+    }
+}
+
+fn refusal(verdict: Verdict) -> Refusal {
+    let why = match verdict {
+        Verdict::NoAnswer => "the worker reaches no node that can verify the request",
+        _ => "ask with `synod job logs` of this release, as a user who may read the job",
+    };
+    Refusal(Kind::Unauthenticated, why.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::{BufRead, BufReader, Write};
+
+    /// A node that gives these responses, one for each connection, and then stops listening.
+    fn node(responses: &'static [(u16, &'static str)]) -> String {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let address = listener.local_addr().expect("an address").to_string();
+        std::thread::spawn(move || {
+            for (status, body) in responses {
+                let (mut stream, _) = listener.accept().expect("a connection");
+                let mut head = BufReader::new(&stream).lines().map_while(Result::ok);
+                assert!(head.any(|line| line.is_empty()));
+                write!(stream, "HTTP/1.1 {status} X\r\n\r\n{body}").expect("sent");
+            }
+        });
+        address
+    }
+
+    #[tokio::test]
+    async fn old_nodes_make_the_key_count_only_until_a_ticket_is_judged() {
+        let old = node(&[(401, ""), (401, ""), (401, "")]);
+        let upgraded = node(&[(401, ""), (200, INVALID), (503, ""), (200, NO_USERS)]);
+        let verifier = Verifier::new(vec![old, upgraded], Access::default());
+        for expected in
+            [Verdict::NoTickets, Verdict::Invalid, Verdict::NoAnswer, Verdict::NoTickets]
+        {
+            assert_eq!(verifier.verify("a.0.1", "").await, expected);
+        }
+    }
+}
