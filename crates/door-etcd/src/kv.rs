@@ -5,8 +5,12 @@ use crate::etcd::Etcd;
 use crate::{convert, error};
 use std::time::{Duration, Instant};
 use synod_etcd_proto::etcdserverpb as pb;
+use synod_host::Handle;
 use synod_http::Mistake;
-use synod_mvcc::{Command, FIRST_CELL, KeyValue, Lies, Op, OpResult, Outcome, check_put};
+use synod_mvcc::{
+    Command, FIRST_CELL, KeyValue, Lies, Op, OpResult, Outcome, TXN_READ_BYTES_MAX, TxnRequest,
+    check_put,
+};
 use synod_services::Credentials;
 use tonic::Status;
 
@@ -160,6 +164,7 @@ impl Etcd {
         let other = self.of_txn(&txn)?;
         self.check_leases(other.as_ref(), &txn.leases())?;
         let door = other.as_ref().unwrap_or(self);
+        door.check_read_budget(door.handle(), &txn).await?;
         if shown.fence.is_none() && txn.only_reads() {
             return door.read_txn(txn, serializable, make).await;
         }
@@ -178,10 +183,37 @@ impl Etcd {
         }
     }
 
+    /// Refuses a transaction that would read too much of a cell.
+    pub(crate) async fn check_read_budget(
+        &self,
+        cell: &Handle,
+        txn: &TxnRequest,
+    ) -> Result<(), Status> {
+        if !txn.needs_read_budget() {
+            return Ok(());
+        }
+        // The refusal reveals something about the size of the keys.
+        let users = self.users();
+        if users.enabled {
+            permit_txn(&users, txn).map_err(error::of)?;
+        }
+        let (published, txn) = (cell.published(), txn.clone());
+        let estimate = move || published.reads_within(&txn, TXN_READ_BYTES_MAX);
+        // Boxed, so that the futures of other transactions need no room for it.
+        let fits = Box::pin(self.keyspace().beside(estimate)).await.map_err(error::of)?;
+        if fits.map_err(error::of)? {
+            return Ok(());
+        }
+        Err(Status::invalid_argument(format!(
+            "synod: the transaction would read more than {} MiB: split it, or give its ranges a limit; nothing was done",
+            TXN_READ_BYTES_MAX >> 20
+        )))
+    }
+
     /// Nothing is agreed on for a transaction that only reads.
     async fn read_txn<T: Send + 'static>(
         &self,
-        txn: synod_mvcc::TxnRequest,
+        txn: TxnRequest,
         serializable: bool,
         make: impl FnOnce(pb::TxnResponse) -> T + Send + 'static,
     ) -> Result<T, Status> {

@@ -36,6 +36,11 @@ impl Transaction for Etcd {
                 "synod: a sequencer is not checked over several cells; nothing was done",
             ));
         }
+        for cell in self.handle().of_all_cells() {
+            if let Some(part) = plan.parts.get(&cell.cell()) {
+                self.check_read_budget(&cell, part).await?;
+            }
+        }
         let done = transactions::run(self.keyspace(), &txn, plan).await.map_err(error::of)?;
         let succeeded = done.succeeded;
         let responses = convert::txn_response(done, &Default::default()).responses;

@@ -1,5 +1,6 @@
 //! Prometheus's HTTP API, as Grafana, promtool and curl use it.
 
+use crate::budget::check_parameters;
 use crate::exposition::Meaning;
 use crate::fan::Fan;
 use crate::federate;
@@ -92,6 +93,10 @@ impl Monitor {
                 return routes::not_allowed(allowed);
             }
             Some(_) => {}
+        }
+        let query = request.uri().query().unwrap_or_default();
+        if let Err((status, why)) = check_parameters(query.as_bytes()) {
+            return respond(Err(Failure { status, kind: "bad_data", why }));
         }
         match path {
             "/-/healthy" => return plain(StatusCode::OK, TEXT, "Synod is Healthy.\n".into()),

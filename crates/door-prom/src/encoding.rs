@@ -1,6 +1,7 @@
 //! Bodies as they come over the network: packed in one way or another, and bounded in what they
 //! are when they are unpacked.
 
+use crate::budget::check_protobuf;
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode, header};
 use std::io::Read;
@@ -44,13 +45,15 @@ fn too_large(most: u64) -> Undecoded {
     (StatusCode::PAYLOAD_TOO_LARGE, why)
 }
 
-/// A body in snappy's block format, as remote-write and remote-read have it.
+/// A protobuf message in snappy's block format, as remote-write and remote-read have it.
 pub(crate) fn unsnapped(body: &[u8]) -> Result<Vec<u8>, Undecoded> {
     let bad = |e: snap::Error| (StatusCode::BAD_REQUEST, format!("the body is no snappy: {e}"));
     if snap::raw::decompress_len(body).map_err(bad)? as u64 > BODY_BYTES_MAX {
         return Err(too_large(BODY_BYTES_MAX));
     }
-    snap::raw::Decoder::new().decompress_vec(body).map_err(bad)
+    let message = snap::raw::Decoder::new().decompress_vec(body).map_err(bad)?;
+    check_protobuf(&message)?;
+    Ok(message)
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use crate::store::{Monitor, now_ms};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use prost::Message;
+use std::collections::BTreeSet;
 use std::fmt::Write;
 use synod_promql::{
     Histogram, HistogramSample, Labels, NAME, ResetHint, STALE, Series, Source, parse_selector,
@@ -84,15 +85,16 @@ fn latest(monitor: &Monitor, form: &Form) -> Result<Vec<Latest>, Told> {
     let source = monitor.fan(form, monitor.0.settings.query_timeout);
     let source = source.map_err(|e| (e.status, e.why))?;
     let mut all: Vec<Latest> = Vec::new();
+    let mut seen = BTreeSet::new();
     for text in form.all("match[]") {
         let matchers =
             parse_selector(text).map_err(|e| (StatusCode::BAD_REQUEST, format!("{text}: {e}")))?;
         let found = source.select(&matchers, from + 1, now);
         let found = found.map_err(|why| (StatusCode::INTERNAL_SERVER_ERROR, why))?;
-        all.extend(found.into_iter().filter_map(latest_of));
+        let found = found.into_iter().filter_map(latest_of);
+        all.extend(found.filter(|latest| seen.insert(latest.labels.clone())));
     }
     all.sort_by(|a, b| (a.labels.get(NAME), &a.labels).cmp(&(b.labels.get(NAME), &b.labels)));
-    all.dedup_by(|a, b| a.labels == b.labels);
     for why in source.warnings() {
         // The form has no place for it.
         tracing::warn!(error = why, "what is federated lacks what a node has seen");

@@ -21,6 +21,7 @@
 //! **Absences**: native histograms in federation, and in what the Pushgateway's API takes.
 
 mod api;
+mod budget;
 mod client;
 pub mod config;
 mod discovery;

@@ -17,6 +17,9 @@ use synod_promql::{Labels, Matcher, Series, Source, all_take};
 const TEXT: &str = "text/plain; charset=utf-8";
 /// Samples of an answer, at most.
 const SAMPLES_MAX: usize = 20_000_000;
+/// Queries of a request, and the matchers of all of them.
+const QUERIES_MAX: usize = 64;
+const MATCHERS_MAX: usize = 256;
 
 type Told = (StatusCode, String);
 
@@ -39,6 +42,10 @@ pub(crate) fn remote(monitor: &Monitor, request: &Request<Bytes>) -> Response<By
 fn read(monitor: &Monitor, request: &Request<Bytes>) -> Result<Bytes, Told> {
     let body = unsnapped(request.body())?;
     let asked = ReadRequest::decode(&*body).map_err(|e| bad(e.to_string()))?;
+    let matcher_count: usize = asked.queries.iter().map(|query| query.matchers.len()).sum();
+    if asked.queries.len() > QUERIES_MAX || matcher_count > MATCHERS_MAX {
+        return Err(bad(format!("more than {QUERIES_MAX} queries or {MATCHERS_MAX} matchers")));
+    }
     let form = Form::of(request, &[]);
     let source = monitor.fan(&form, monitor.0.settings.query_timeout);
     let source = source.map_err(|e| (e.status, e.why))?;

@@ -1,5 +1,6 @@
 //! Which methods the paths of the API have.
 
+use crate::budget::check_parameters;
 use crate::encoding::{BODY_BYTES_MAX, decoded};
 use crate::json::{Failure, plain};
 use bytes::Bytes;
@@ -52,6 +53,7 @@ pub(crate) fn form_body(request: &Request<Bytes>) -> Result<Bytes, Failure> {
     let is_form = kind.split(';').next().is_some_and(|kind| kind.trim().eq_ignore_ascii_case(FORM));
     if is_form || request.body().is_empty() {
         let body = decoded(request.headers(), request.body(), BODY_BYTES_MAX);
+        let body = body.and_then(|body| check_parameters(&body).map(|()| body));
         return body.map_err(|(status, why)| Failure { status, kind: "bad_data", why });
     }
     Err(Failure {

@@ -63,7 +63,11 @@ impl<V: View> Published<V> {
             let (key, record) = item?;
             let place = records::place_of(&key)?;
             if gathered.last().is_some_and(|last| last.kv.mod_revision != place.0) {
-                found.extend(self.whole(&at, &mut gathered, prev)?);
+                let whole = self.whole(&at, &mut gathered, prev)?;
+                let events = whole.iter().flat_map(|revision| &revision.events);
+                bytes +=
+                    events.filter_map(|e| e.prev.as_ref()).map(|kv| kv.value.len()).sum::<usize>();
+                found.extend(whole);
             }
             if gathered.is_empty() && (bytes >= max_bytes || seen >= SCAN_MAX) {
                 return Ok(Ok(History { revisions: found, next_revision: place.0 }));

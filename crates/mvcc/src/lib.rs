@@ -15,6 +15,7 @@
 
 mod acl;
 mod agree;
+mod budget;
 mod cells;
 mod check;
 mod command;
@@ -51,6 +52,7 @@ mod znode_import;
 mod znode_write;
 
 pub use acl::*;
+pub use budget::TXN_READ_BYTES_MAX;
 pub use cells::{
     CELL_NAME_MAX, CELLS_MAX, CellInfo, Cells, CellsChange, CellsError, FIRST_CELL, FirstMember,
     Lies,

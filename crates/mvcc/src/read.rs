@@ -6,6 +6,7 @@
 //!   `v <= r < superseded_by(v)`.
 //! - What is visible does not depend on how far a compaction's removal has got.
 
+use crate::budget::Budget;
 use crate::records::{self, Live, Past, Place, bounds};
 use crate::store::{Brief, Item, PASSED_MAX, Read, Space, Steps, StoreError};
 use crate::tally::Tally;
@@ -79,6 +80,46 @@ impl<'v, V: Read> At<'v, V> {
             Found::Live(live) => Ok(live.kv),
             Found::Past(_, place) => Ok(self.past(place)?.kv),
         }
+    }
+
+    /// Drops a value that the request does not need, so that a list of keys does not hold all values.
+    fn load_for(&self, req: &RangeRequest, found: Found) -> Result<KeyValue, StoreError> {
+        let mut kv = self.load(found)?;
+        if req.keys_only && req.target != SortTarget::Value {
+            kv.value = Bytes::new();
+        }
+        Ok(kv)
+    }
+
+    /// Charges the pairs that [`At::range`] would examine, until the budget is spent.
+    pub(crate) fn charge_range(
+        &self,
+        req: &RangeRequest,
+        budget: &mut Budget,
+    ) -> Result<(), StoreError> {
+        if self.check_revision(req.revision) == Err(Error::Compacted) {
+            return Ok(());
+        }
+        let revision =
+            if req.revision <= 0 { self.revision } else { req.revision.min(self.revision) };
+        let founds: Founds<'v> = match bounds(&req.range) {
+            None => Box::new(self.find(&req.range.key, revision).transpose().into_iter()),
+            Some((from, to)) if to.is_some_and(|to| to <= from) => return Ok(()),
+            Some((from, to)) => self.founds(from, to, revision, req.order == SortOrder::Descend),
+        };
+        let stops_early = req.revision <= 0 && req.target == SortTarget::Key && !filters(req);
+        let examined = match stops_early {
+            true if req.count_only => 1,
+            true if req.limit > 0 => (req.limit as usize).saturating_add(1),
+            _ => usize::MAX,
+        };
+        for found in founds.take(examined) {
+            let kv = self.load_for(req, found?)?;
+            if !budget.charge(&kv.key, &kv.value) {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// The version of one key visible at `revision`.
@@ -317,7 +358,7 @@ impl<'v, V: Read> At<'v, V> {
             if full && !filters(req) {
                 result.more = true;
             } else {
-                let kv = self.load(found)?;
+                let kv = self.load_for(req, found)?;
                 if passes(req, &kv) {
                     result.more = full;
                     if !full {
@@ -355,7 +396,7 @@ impl<'v, V: Read> At<'v, V> {
         let mut result = RangeResult::default();
         for found in self.founds(from, to, revision, false) {
             result.count += 1;
-            let kv = self.load(found?)?;
+            let kv = self.load_for(req, found?)?;
             let key = kv.key.clone();
             if passes(req, &kv) {
                 result.kvs.push(kv);

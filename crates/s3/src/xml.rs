@@ -8,6 +8,8 @@ use std::fmt::Write;
 const NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
 /// Elements within elements of a request; S3 needs three.
 const DEPTH_MAX: usize = 8;
+/// Tags of a request: each takes far more room in memory than in the text. 10,000 parts need 180,000.
+const TAGS_MAX: usize = 250_000;
 
 /// A document that is being written.
 pub struct Xml {
@@ -151,6 +153,9 @@ pub fn read(text: &[u8], root: &str) -> Outcome<Element> {
 }
 
 fn parse(mut rest: &str) -> Result<Element, String> {
+    if rest.matches('<').nth(TAGS_MAX).is_some() {
+        return Err(format!("there are more than {TAGS_MAX} tags"));
+    }
     // Below the elements that are open stands one that receives the root.
     let mut open = vec![Element::default()];
     while let Some(at) = rest.find('<') {

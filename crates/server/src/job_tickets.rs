@@ -2,7 +2,7 @@
 //!
 //! A worker knows no users, and must not see their passwords. A node issues a ticket to a user who may
 //! read jobs, and the worker has any node verify it. A ticket covers one run of one task, and ends after
-//! [`LIFETIME_MS`] or with the next change to users or roles.
+//! 30 seconds or with the next change to users or roles.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use http::StatusCode;

@@ -19,6 +19,9 @@ use tonic::Status;
 const HISTORY_BYTES: usize = 512 << 10;
 /// Bytes of events joined into one answer.
 const ANSWER_BYTES: usize = 512 << 10;
+/// Watches of one stream, and the bytes of their keys.
+const WATCHES_MAX: usize = 100_000;
+const WATCHED_BYTES_MAX: usize = 32 << 20;
 /// How often a stream that wants a leader looks for one.
 const LEADER_EVERY: Duration = Duration::from_millis(500);
 
@@ -46,6 +49,8 @@ pub(crate) struct WatchStream {
     queue: Arc<Queue>,
     watches: BTreeMap<i64, Watch>,
     ids: BTreeMap<WatchKey, i64>,
+    /// Bytes of the ranges of all watches.
+    watched_bytes: usize,
     next_id: i64,
     out: mpsc::Sender<Answer>,
     wants_leader: bool,
@@ -64,6 +69,7 @@ impl WatchStream {
             queue,
             watches: BTreeMap::new(),
             ids: BTreeMap::new(),
+            watched_bytes: 0,
             next_id: 0,
             out,
             wants_leader,
@@ -167,7 +173,19 @@ impl WatchStream {
         if bounded && r.range_end <= r.key {
             return self.refuse_creation("mvcc: watcher range is empty").await;
         }
-        let range = KeyRange { key: r.key.clone(), end: r.range_end.clone() };
+        let watched_bytes = self.watched_bytes + r.key.len() + r.range_end.len();
+        if self.watches.len() >= WATCHES_MAX || watched_bytes > WATCHED_BYTES_MAX {
+            let why = format!(
+                "synod: a stream has at most {WATCHES_MAX} watches, with {} MiB of keys",
+                WATCHED_BYTES_MAX >> 20
+            );
+            return self.refuse_creation(&why).await;
+        }
+        // Copies, because a slice would keep the whole request in memory.
+        let range = KeyRange {
+            key: Bytes::copy_from_slice(&r.key),
+            end: Bytes::copy_from_slice(&r.range_end),
+        };
         let door = match self.door.of_range(&range) {
             Ok(other) => other.unwrap_or_else(|| self.door.clone()),
             Err(refused) => return self.refuse_creation(refused.message()).await,
@@ -213,6 +231,7 @@ impl WatchStream {
             behind: Some(next),
         };
         self.watches.insert(id, watch);
+        self.watched_bytes = watched_bytes;
         self.ids.insert(key, id);
         let created = pb::WatchResponse {
             header: Some(header),
@@ -253,6 +272,7 @@ impl WatchStream {
         let Some(watch) = self.watches.remove(&id) else { return Ok(()) };
         watch.door.hub().leave(watch.key);
         self.ids.remove(&watch.key);
+        self.watched_bytes -= watch.range.key.len() + watch.range.end.len();
         let mut header = watch.door.header_now();
         if compacted > 0 {
             header.revision = 0;

@@ -4,6 +4,7 @@
 
 mod list;
 
+use crate::budget::{check_delimited, check_text};
 use crate::encoding::{BODY_BYTES_MAX, decoded};
 use crate::exposition::{self, labels_of};
 use crate::fan::{Fan, Peer};
@@ -262,11 +263,14 @@ fn base64(text: &str) -> Result<String, String> {
 fn read(request: &Request<Bytes>, key: &Key) -> Result<BTreeMap<String, Family>, Refusal> {
     let kind = request.headers().get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok());
     let kind = kind.unwrap_or_default();
-    let body = decoded(request.headers(), request.body(), BODY_BYTES_MAX)
-        .map_err(|(status, why)| Refusal { status, ..Refusal::unreadable(why) })?;
+    let refuse =
+        |(status, why): (StatusCode, String)| Refusal { status, ..Refusal::unreadable(why) };
+    let body = decoded(request.headers(), request.body(), BODY_BYTES_MAX).map_err(refuse)?;
     let read = if kind.starts_with("application/vnd.google.protobuf") {
+        check_delimited(&body).map_err(refuse)?;
         families::decode(&body)
     } else {
+        check_text(&body, b"\n").map_err(refuse)?;
         // Files are pushed as editors and shells saved them.
         let text = synod_base::text_of(&body).map_err(Refusal::unreadable)?;
         of_text(&text, kind.starts_with("application/openmetrics-text"))

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use histogram::WrittenHistogram;
 use http::{Request, Response, StatusCode, header};
 use prost::Message;
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use synod_promql::{Histogram, Labels, NAME};
@@ -29,6 +30,8 @@ const TEXT: &str = "text/plain; charset=utf-8";
 pub(crate) const VERSION1: &str = "prometheus.WriteRequest";
 /// That of 2.0.
 pub(crate) const VERSION2: &str = "io.prometheus.write.v2.Request";
+/// Bytes of a 2.0 request's texts, counted each time that they are referred to.
+const EXPANDED_BYTES_MAX: usize = 64 << 20;
 
 type Told = (StatusCode, String);
 
@@ -191,9 +194,14 @@ fn of_version2(
     if symbols.first().is_some_and(|first| !first.is_empty()) {
         return Err("symbols[0] is not empty".into());
     }
+    let expanded = Cell::new(0);
     let symbol = |at: u32| {
-        let found = symbols.get(at as usize);
-        found.map(|s| &**s).ok_or_else(|| format!("there is no symbol {at}"))
+        let found = symbols.get(at as usize).ok_or_else(|| format!("there is no symbol {at}"))?;
+        expanded.set(expanded.get() + found.len() + size_of::<&str>());
+        if expanded.get() > EXPANDED_BYTES_MAX {
+            return Err(format!("the symbols expand to more than {EXPANDED_BYTES_MAX} bytes"));
+        }
+        Ok::<&str, String>(found.as_str())
     };
     let labels_of = |refs: &[u32]| {
         if !refs.len().is_multiple_of(2) {

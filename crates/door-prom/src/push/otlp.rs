@@ -7,6 +7,7 @@
 //! series have its name as a label: points of one sender may come to several nodes, each of
 //! which knows its own part only.
 
+use crate::budget::{check_protobuf, check_text};
 use crate::config::{Naming, Otlp};
 use crate::encoding::{BODY_BYTES_MAX, decoded};
 use crate::json::value_text;
@@ -80,6 +81,10 @@ fn export(
     }
     monitor.has_room(false).map_err(|why| (StatusCode::SERVICE_UNAVAILABLE, why))?;
     let body = decoded(request.headers(), request.body(), BODY_BYTES_MAX)?;
+    match json {
+        true => check_text(&body, b"{[,:")?,
+        false => check_protobuf(&body)?,
+    }
     let exported = match json {
         true => otlp_json::read(&body),
         false => Exported::decode(&*body).map_err(|e| e.to_string()),

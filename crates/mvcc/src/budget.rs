@@ -1,0 +1,127 @@
+//! Estimates how much a transaction would read, before it is run or proposed.
+//!
+//! One range reads each stored pair at most once, but a transaction can repeat it thousands of times.
+//! Every member must apply a logged transaction in full, so the limit is enforced ahead of the log.
+
+use crate::decide::satisfies;
+use crate::read::At;
+use crate::reader::Published;
+use crate::records::bounds;
+use crate::store::{StoreError, View};
+use crate::types::*;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+/// Bytes that the ranges and comparisons of one transaction may examine.
+pub const TXN_READ_BYTES_MAX: usize = 64 << 20;
+/// Charged for each pair besides its key and value, which bounds the work on small pairs.
+const PAIR_OVERHEAD: usize = 128;
+/// Reads of single keys that need no estimate.
+const FREE_KEY_READS: usize = 32;
+
+/// The bytes that have been charged, and their limit.
+pub(crate) struct Budget {
+    spent: usize,
+    max: usize,
+}
+
+impl Budget {
+    /// Charges one pair, and returns whether the budget still holds.
+    pub(crate) fn charge(&mut self, key: &[u8], value: &[u8]) -> bool {
+        self.spent += key.len() + value.len() + PAIR_OVERHEAD;
+        self.holds()
+    }
+
+    fn holds(&self) -> bool {
+        self.spent <= self.max
+    }
+}
+
+/// The puts seen so far, which later ranges of the transaction can read back.
+type Puts<'a> = BTreeMap<&'a [u8], &'a [u8]>;
+
+impl TxnRequest {
+    /// Whether it can read much more than one range request can.
+    pub fn needs_read_budget(&self) -> bool {
+        let (keys, spans) = self.count_reads();
+        keys > FREE_KEY_READS || spans > 1
+    }
+
+    /// The most reads of single keys, and scans of key spans, that one execution makes.
+    fn count_reads(&self) -> (usize, usize) {
+        let of_op = |op: &Op| match op {
+            Op::Range(req) if req.range.end.is_empty() => (1, 0),
+            Op::Range(_) => (0, 1),
+            Op::Txn(nested) => nested.count_reads(),
+            Op::Put(_) | Op::Delete(_) => (0, 0),
+        };
+        let of_branch = |ops: &[Op]| {
+            ops.iter().map(of_op).fold((0, 0), |sum: (usize, usize), n| (sum.0 + n.0, sum.1 + n.1))
+        };
+        let (success, failure) = (of_branch(&self.success), of_branch(&self.failure));
+        let compared = self.compare.iter().filter(|c| !c.range.end.is_empty()).count();
+        (success.0.max(failure.0), success.1.max(failure.1) + compared)
+    }
+}
+
+impl<V: View> Published<V> {
+    /// Whether a transaction examines at most `max` bytes of this state. Both branches count, because
+    /// the state can change before one is chosen. The estimate itself stops at `max`.
+    pub fn reads_within(&self, txn: &TxnRequest, max: usize) -> Result<bool, StoreError> {
+        let mut budget = Budget { spent: 0, max };
+        charge_txn(&self.at(), txn, &mut Puts::new(), &mut budget)?;
+        Ok(budget.holds())
+    }
+}
+
+fn charge_txn<'a, V: View>(
+    at: &At<'_, V>,
+    txn: &'a TxnRequest,
+    puts: &mut Puts<'a>,
+    budget: &mut Budget,
+) -> Result<(), StoreError> {
+    for compare in &txn.compare {
+        let Some((from, to)) = bounds(&compare.range) else { continue };
+        if !budget.holds() || to.is_some_and(|to| to <= from) {
+            continue;
+        }
+        for pair in at.pairs(from, to, at.revision) {
+            let pair = pair?;
+            if !budget.charge(&pair.key, &pair.value) || !satisfies(compare, &pair) {
+                break;
+            }
+        }
+    }
+    for op in txn.success.iter().chain(&txn.failure) {
+        match op {
+            _ if !budget.holds() => break,
+            Op::Range(req) => {
+                at.charge_range(req, budget)?;
+                charge_puts(&req.range, puts, budget);
+            }
+            Op::Put(put) => {
+                // Both branches may put the same key: the longer value counts.
+                let longest = puts.entry(&put.key[..]).or_default();
+                if put.value.len() > longest.len() {
+                    *longest = &put.value[..];
+                }
+            }
+            Op::Txn(nested) => charge_txn(at, nested, puts, budget)?,
+            Op::Delete(_) => {}
+        }
+    }
+    Ok(())
+}
+
+fn charge_puts(range: &KeyRange, puts: &Puts<'_>, budget: &mut Budget) {
+    let end = match bounds(range) {
+        None => Bound::Included(&range.key[..]),
+        Some((from, Some(to))) if to <= from => return,
+        Some((_, to)) => to.map_or(Bound::Unbounded, Bound::Excluded),
+    };
+    for (key, value) in puts.range::<[u8], _>((Bound::Included(&range.key[..]), end)) {
+        if !budget.charge(key, value) {
+            break;
+        }
+    }
+}
