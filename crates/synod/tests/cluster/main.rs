@@ -2,6 +2,7 @@
 
 mod alerts;
 mod as_etcd;
+mod budgets;
 mod cells;
 mod clients;
 mod commands;

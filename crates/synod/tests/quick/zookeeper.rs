@@ -1,46 +1,13 @@
 //! ZooKeeper's protocol, message by message, over the socket of a real node.
 
 use crate::common::http::http;
+use crate::common::zookeeper::{Client, Message, batch, create, get_data, set_data};
 use crate::common::{Cluster, free_ports};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::{Child, Command, Output, Stdio};
-use std::time::Duration;
 use synod_net::{Tls, TlsOptions};
-use synod_testkit::{scaled, wait_until};
-
-/// Builds a message.
-#[derive(Default)]
-struct Message(Vec<u8>);
-
-impl Message {
-    /// A request that was given this number.
-    fn request(xid: i32, kind: i32) -> Message {
-        Message::default().int(xid).int(kind)
-    }
-
-    fn bytes(mut self, bytes: &[u8]) -> Message {
-        self.0.extend_from_slice(bytes);
-        self
-    }
-
-    fn int(self, number: i32) -> Message {
-        self.bytes(&number.to_be_bytes())
-    }
-
-    fn long(self, number: i64) -> Message {
-        self.bytes(&number.to_be_bytes())
-    }
-
-    fn text(self, text: &str) -> Message {
-        self.int(text.len() as i32).bytes(text.as_bytes())
-    }
-}
-
-fn create(xid: i32, path: &str, flags: i32) -> Message {
-    let open = Message::request(xid, 1).text(path).text("data").int(1).int(31);
-    open.text("world").text("anyone").int(flags)
-}
+use synod_testkit::wait_until;
 
 /// One of each kind.
 pub fn requests() -> Vec<Vec<u8>> {
@@ -58,110 +25,6 @@ pub fn requests() -> Vec<Vec<u8>> {
         Message::request(-2, 11),
     ];
     all.map(|message| message.0).into()
-}
-
-/// What was answered, read from its front.
-struct Answer(Vec<u8>);
-
-impl Answer {
-    fn take<const N: usize>(&mut self) -> [u8; N] {
-        let taken = self.0[..N].try_into().expect("as many");
-        self.0.drain(..N);
-        taken
-    }
-
-    fn int(&mut self) -> i32 {
-        i32::from_be_bytes(self.take())
-    }
-
-    fn long(&mut self) -> i64 {
-        i64::from_be_bytes(self.take())
-    }
-
-    fn text(&mut self) -> String {
-        let length = self.int() as usize;
-        String::from_utf8(self.0.drain(..length).collect()).expect("text")
-    }
-}
-
-struct Client {
-    stream: TcpStream,
-    session: i64,
-    password: Vec<u8>,
-}
-
-impl Client {
-    /// Begins a session, or goes on with one.
-    fn connect(at: &str, session: i64, password: &[u8]) -> Client {
-        Client::with_timeout(at, session, password, 6_000)
-    }
-
-    fn with_timeout(at: &str, session: i64, password: &[u8], timeout_ms: i32) -> Client {
-        let stream = TcpStream::connect(at).expect("it listens");
-        stream.set_read_timeout(Some(scaled(Duration::from_secs(20)))).expect("set");
-        let mut client = Client { stream, session: 0, password: Vec::new() };
-        let hello = Message::default().int(0).long(0).int(timeout_ms).long(session);
-        client.send(hello.int(password.len() as i32).bytes(password).bytes(&[0]));
-        let mut welcome = client.hear().expect("an answer");
-        let (version, timeout) = (welcome.int(), welcome.int());
-        client.session = welcome.long();
-        assert_eq!((version, timeout), (0, if client.session == 0 { 0 } else { timeout_ms }));
-        assert_eq!(welcome.int(), 16);
-        client.password = welcome.take::<16>().to_vec();
-        client
-    }
-
-    fn send(&mut self, message: Message) {
-        let length = (message.0.len() as u32).to_be_bytes();
-        self.stream.write_all(&[&length[..], &message.0].concat()).expect("it takes it");
-    }
-
-    /// The next message; `None`: the connection has ended.
-    fn hear(&mut self) -> Option<Answer> {
-        let mut length = [0; 4];
-        self.stream.read_exact(&mut length).ok()?;
-        let mut message = vec![0; u32::from_be_bytes(length) as usize];
-        self.stream.read_exact(&mut message).ok()?;
-        Some(Answer(message))
-    }
-
-    /// The next message's number, revision and error, and the rest.
-    fn reply(&mut self) -> ((i32, i64, i32), Answer) {
-        let mut answer = self.hear().expect("a message");
-        ((answer.int(), answer.long(), answer.int()), answer)
-    }
-
-    /// Waits for the server to end the connection. A timeout does not count.
-    fn is_closed(&mut self) -> bool {
-        match self.stream.read(&mut [0]) {
-            Ok(count) => count == 0,
-            Err(e) => e.kind() == std::io::ErrorKind::ConnectionReset,
-        }
-    }
-
-    /// Sends a request, and returns its error code and the body of its response.
-    fn call(&mut self, request: Message) -> (i32, Answer) {
-        self.send(request);
-        let ((xid, _, error), body) = self.reply();
-        assert_ne!(xid, -1, "an unexpected event");
-        (error, body)
-    }
-
-    /// Sends a request, and returns the paths of the events that precede its response.
-    fn events_before(&mut self, request: Message) -> Vec<String> {
-        self.send(request);
-        let mut paths = Vec::new();
-        while let ((-1, _, _), mut event) = self.reply() {
-            let (_kind, _state) = (event.int(), event.int());
-            paths.push(event.text());
-        }
-        paths
-    }
-
-    /// The paths of the events for all changes so far.
-    fn events(&mut self) -> Vec<String> {
-        self.events_before(Message::request(1, 9).text("/"))
-    }
 }
 
 fn node() -> (Cluster, String) {
@@ -296,14 +159,6 @@ fn containers_are_made_while_a_member_is_away_and_a_first_client_is_told_of() {
 
 const NO_AUTH: i32 = -102;
 
-fn get_data(path: &str) -> Message {
-    Message::request(1, 4).text(path).bytes(&[0])
-}
-
-fn set_data(path: &str, data: &str) -> Message {
-    Message::request(1, 5).text(path).text(data).int(-1)
-}
-
 fn add_watch(path: &str, recursive: bool) -> Message {
     Message::request(1, 106).text(path).int(recursive.into())
 }
@@ -315,15 +170,6 @@ fn add_auth(credentials: &str) -> Message {
 /// Creates a znode that only the creator's digest ids may use.
 fn create_private(path: &str) -> Message {
     Message::request(1, 1).text(path).text("").int(1).int(31).text("auth").text("").int(0)
-}
-
-/// Combines requests into a `multi` (14) or a `multiRead` (22).
-fn batch(kind: i32, requests: impl IntoIterator<Item = Message>) -> Message {
-    let mut all = Message::request(1, kind);
-    for Message(request) in requests {
-        all = all.bytes(&request[4..8]).bytes(&[0]).int(-1).bytes(&request[8..]);
-    }
-    all.int(-1).bytes(&[1]).int(-1)
 }
 
 /// A node with users. `ann` may use `/app`, and `guest` has no role.

@@ -8,6 +8,7 @@ pub mod net;
 pub mod postgres;
 pub mod shell;
 pub mod wire;
+pub mod zookeeper;
 
 pub use synod_testkit::free_ports;
 
