@@ -205,7 +205,8 @@ impl Etcd {
             return Ok(());
         }
         Err(Status::invalid_argument(format!(
-            "synod: the transaction would read more than {} MiB: split it, or give its ranges a limit; nothing was done",
+            "synod: the transaction would read more than {} MiB: split it, or give its ranges a \
+             limit; nothing was done",
             TXN_READ_BYTES_MAX >> 20
         )))
     }

@@ -82,7 +82,8 @@ pub const KINDS: [Kind; 12] = [
     Kind {
         setting: "`synod proxy --public-listen`",
         port: "none",
-        serves: "clients that you do not trust: [routes](../use/balancing.md#a-listener-for-the-public), and nothing else",
+        serves: "clients that you do not trust: [routes](../use/balancing.md#a-listener-for-the-public), \
+                 and nothing else",
         whom: "everybody",
     },
     Kind {
