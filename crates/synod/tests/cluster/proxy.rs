@@ -54,7 +54,8 @@ fn instance(at: &str, name: &str, port: u16) -> [Process; 2] {
     let address = format!("127.0.0.1:{port}");
     let args = ["service", "register", "web", "--instance", name, "--mode", "active/active"];
     let check = format!("tcp:{address}");
-    let more = ["--address", &address, "--check", &check];
+    // The default TTL is too short for a busy machine, and these tests kill no agent.
+    let more = ["--address", &address, "--check", &check, "--ttl", "15"];
     [web, Process::start(&mut synod(at, &[&args[..], &more].concat()))]
 }
 
