@@ -1,5 +1,7 @@
 //! `synod object`: the keys to the cluster's objects, where their copies are, and whether they are whole.
 
+mod key;
+
 use crate::Outcome;
 use crate::client::page::{first, refusal};
 use crate::client::table::print;
@@ -37,8 +39,13 @@ enum What {
     /// Print the key pair that S3's clients need, as variables for a shell
     Key {
         /// A user of the cluster, whose pair may do what his roles may do with the keys
-        /// synod/s3/BUCKET/. Without one it is the cluster's pair, which may do everything
+        /// synod/s3/BUCKET/. Without one, root gets the cluster's pair, which may do everything, and
+        /// other users get their own
         name: Option<String>,
+        /// Replace the cluster's pair and the secret behind all users' pairs, and print the new pair.
+        /// All earlier pairs and presigned URLs stop working
+        #[arg(long, conflicts_with = "name")]
+        rotate: bool,
     },
     /// Which nodes keep objects, how full they are, and which copies are still to be made
     Status,
@@ -68,19 +75,11 @@ pub fn run(args: ObjectArgs) -> Outcome {
         }
         let client = synod_agent::access::connect(&args.connect.endpoints).await?;
         let within = Duration::from_secs(args.connect.timeout);
-        let access = tokio::time::timeout(within, access(&client)).await;
+        let access = tokio::time::timeout(within, key::credentials(&args.connect, &client)).await;
         let access = access.map_err(|_| format!("no answer within {} s", within.as_secs()))??;
         match args.what {
-            What::Key { name } => {
-                let access = match name {
-                    Some(name) => of_user(&client, &access, &name).await?,
-                    None => access,
-                };
-                match args.connect.output {
-                    Format::Json => println!("{}", serde_json::json!(access)),
-                    Format::Text => println!("{}", variables(&access)),
-                }
-                Ok(())
+            What::Key { name, rotate } => {
+                key::run(&args.connect, &client, access, name.as_deref(), rotate).await
             }
             What::Status => status(&args.connect).await,
             What::Scrub => scrub(&args.connect, &client, &access).await,
@@ -174,7 +173,7 @@ fn row(node: &NodeStatus) -> [String; 6] {
 /// `synod explain object`.
 pub(crate) async fn explain(connect: &Connect, object: &str) -> Outcome {
     let client = synod_agent::access::connect(&connect.endpoints).await?;
-    let access = access(&client).await?;
+    let access = key::credentials(connect, &client).await?;
     tell(connect, &client, &access, object, None).await
 }
 

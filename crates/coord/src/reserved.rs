@@ -28,7 +28,7 @@ const ROOT: &[u8] = b"synod/";
 
 /// What reserved keys start with. (The keys of other locks have the names that clients give them,
 /// and etcd's own clients write those themselves.)
-const RESERVED: [(&str, Keeper); 20] = [
+const RESERVED: [(&str, Keeper); 24] = [
     (SESSIONS, Keeper::Records),
     (CLAIMS, Keeper::Records),
     (CANDIDATES, Keeper::Records),
@@ -39,8 +39,10 @@ const RESERVED: [(&str, Keeper); 20] = [
     (HANDOVERS, Keeper::Records),
     (JOBS, Keeper::Jobs),
     (FILES, Keeper::Files),
-    (BUCKETS, Keeper::Objects),
+    (S3_BUCKETS, Keeper::Objects),
     ("synod/s3/blob/", Keeper::Objects),
+    ("synod/s3/node/", Keeper::Objects),
+    ("synod/s3/null/", Keeper::Objects),
     ("synod/s3/object/", Keeper::Objects),
     ("synod/s3/part/", Keeper::Objects),
     ("synod/s3/repair/", Keeper::Objects),
@@ -48,18 +50,46 @@ const RESERVED: [(&str, Keeper); 20] = [
     ("synod/s3/trash/", Keeper::Objects),
     ("synod/s3/upload/", Keeper::Objects),
     ("synod/s3/version/", Keeper::Objects),
+    (S3_SECRET, Keeper::Objects),
+    (S3_USERS, Keeper::Objects),
     (ZNODES, Keeper::Znodes),
 ];
 
 /// Where there are objects, there are buckets.
-const BUCKETS: &str = "synod/s3/bucket/";
+pub const S3_BUCKETS: &str = "synod/s3/bucket/";
+/// The cluster's S3 key pair. Clients may write it.
+pub const S3_ACCESS: &str = "synod/s3/access";
+/// The secret from which users' S3 key pairs and the nodes' proofs are derived.
+pub const S3_SECRET: &str = "synod/s3/secret";
+/// Below this, each user's name holds the revision of users just before that user was added, in
+/// decimal. Grants made up to that revision were for an earlier user of the name.
+pub const S3_USERS: &str = "synod/s3/_user/";
 
-/// Those that a deletion must not begin among.
+/// Returns whether the key's value is one of Synod's own secrets.
+pub fn is_secret(key: &[u8]) -> bool {
+    key == S3_ACCESS.as_bytes() || key == S3_SECRET.as_bytes()
+}
+
+/// Returns whether the range includes a key whose value is a secret.
+pub fn covers_secret(range: &KeyRange) -> bool {
+    [S3_ACCESS, S3_SECRET].into_iter().any(|key| range.overlaps(&crate::txn::one(key)))
+}
+
+/// The prefixes that a deletion must not begin in. Files have a check of their own.
+fn protected() -> impl Iterator<Item = (&'static str, Keeper)> {
+    RESERVED.into_iter().filter(|(_, keeper)| *keeper != Keeper::Files)
+}
+
+fn keeper_of(key: &[u8]) -> Option<Keeper> {
+    protected().find(|(prefix, _)| key.starts_with(prefix.as_bytes())).map(|(_, keeper)| keeper)
+}
+
+/// The prefixes that must be empty for a deletion that spans reserved keys.
 fn records() -> impl Iterator<Item = &'static str> {
     let whole = |(prefix, keeper): &&(&str, Keeper)| match keeper {
         Keeper::Files => false,
         // The others go with their buckets; what is left of one may go.
-        Keeper::Objects => *prefix == BUCKETS,
+        Keeper::Objects => *prefix == S3_BUCKETS,
         Keeper::Records | Keeper::Jobs | Keeper::Znodes => true,
     };
     RESERVED.iter().filter(whole).map(|(prefix, _)| *prefix)
@@ -86,12 +116,12 @@ pub enum Touches {
 
 /// What a write, or a deletion, of these keys touches.
 pub fn touches(range: &KeyRange) -> Touches {
-    if records().any(|own| range.key.starts_with(own.as_bytes())) {
+    if keeper_of(&range.key).is_some() {
         // What begins there and goes on elsewhere is refused with it.
         return Touches::Own;
     }
-    let overlaps = |own: &str| range.overlaps(&prefix_range(own.as_bytes()));
-    if !range.end.is_empty() && records().any(overlaps) { Touches::Both } else { Touches::Theirs }
+    let overlaps = |(own, _): (&str, Keeper)| range.overlaps(&prefix_range(own.as_bytes()));
+    if !range.end.is_empty() && protected().any(overlaps) { Touches::Both } else { Touches::Theirs }
 }
 
 /// Whether these are keys of jobs and no others.
@@ -153,7 +183,7 @@ pub fn written_over(op: &Op, jobs: bool) -> Result<Over, Keeper> {
                 _ if jobs && is_of_jobs(range) => false,
                 Touches::Theirs => false,
                 Touches::Both => true,
-                Touches::Own => return Err(Keeper::Records),
+                Touches::Own => return Err(keeper_of(&range.key).unwrap_or(Keeper::Records)),
             };
             let files = match range.end.is_empty() {
                 true => range.key.starts_with(FILES.as_bytes()),
@@ -206,6 +236,26 @@ mod tests {
     }
 
     #[test]
+    fn no_reserved_key_can_be_deleted_unchecked() {
+        for (prefix, keeper) in RESERVED {
+            let whole = prefix_range(prefix.as_bytes());
+            let single = KeyRange { key: format!("{prefix}x").into(), end: Default::default() };
+            let before = prefix[..prefix.len() - 1].to_owned();
+            let spanning = KeyRange { key: before.into(), end: whole.end.clone() };
+            let judge =
+                |range| written_over(&Op::Delete(DeleteRequest { range, prev_kv: false }), false);
+            for range in [whole, single] {
+                match keeper {
+                    Keeper::Files => assert!(judge(range).is_ok_and(|over| over.files)),
+                    _ => assert_eq!(judge(range), Err(keeper), "{prefix}"),
+                }
+            }
+            assert!(judge(spanning).is_ok_and(|over| !over.is_nothing()), "{prefix}");
+        }
+        assert_eq!(written_over(&delete(S3_ACCESS, ""), false), Ok(Over::default()));
+    }
+
+    #[test]
     fn a_deletion_says_what_it_could_take_with_it() {
         let over = |records, files| Ok(Over { records, files });
         for (key, end, jobs, found) in [
@@ -215,8 +265,8 @@ mod tests {
             ("synod/f", "synod/g", false, over(false, true)),
             ("synod/file/node/01/n", "", false, over(false, true)),
             ("synod/job/", "synod/job0", true, over(false, false)),
-            ("synod/job/", "synod/job0", false, Err(Keeper::Records)),
-            ("synod/job/", "\0", true, Err(Keeper::Records)),
+            ("synod/job/", "synod/job0", false, Err(Keeper::Jobs)),
+            ("synod/job/", "\0", true, Err(Keeper::Jobs)),
         ] {
             assert_eq!(written_over(&delete(key, end), jobs), found, "{key:?} to {end:?}");
         }

@@ -129,7 +129,16 @@ fn compare(c: pb::Compare) -> Result<Compare, Status> {
     Ok(Compare { range: KeyRange { key: c.key, end: c.range_end }, target, result })
 }
 
-pub(crate) fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
+/// Converts a pair for a client, without its value if that is one of Synod's secrets. Every pair
+/// that leaves by etcd's API passes here, unless [`range_response`] is told to show secrets.
+pub(crate) fn key_value(mut kv: KeyValue) -> mvccpb::KeyValue {
+    if synod_coord::is_secret(&kv.key) {
+        kv.value.clear();
+    }
+    unredacted(kv)
+}
+
+fn unredacted(kv: KeyValue) -> mvccpb::KeyValue {
     mvccpb::KeyValue {
         key: kv.key,
         create_revision: kv.create_revision,
@@ -153,10 +162,12 @@ pub(crate) fn event(e: &Event, prev: bool) -> mvccpb::Event {
 pub(crate) fn range_response(
     r: RangeResult,
     header: Option<pb::ResponseHeader>,
+    shows_secrets: bool,
 ) -> pb::RangeResponse {
+    let convert = if shows_secrets { unredacted } else { key_value };
     pb::RangeResponse {
         header,
-        kvs: r.kvs.into_iter().map(key_value).collect(),
+        kvs: r.kvs.into_iter().map(convert).collect(),
         more: r.more,
         count: r.count,
     }
@@ -188,7 +199,7 @@ fn inner_txn(r: TxnResult, revision: &mut i64, after: i64) -> pb::TxnResponse {
         }
         let header = Some(pb::ResponseHeader { revision: *revision, ..Default::default() });
         let response = match op {
-            OpResult::Range(r) => Response::ResponseRange(range_response(r, header)),
+            OpResult::Range(r) => Response::ResponseRange(range_response(r, header, false)),
             OpResult::Put(prev) => {
                 Response::ResponsePut(pb::PutResponse { header, prev_kv: prev.map(key_value) })
             }

@@ -8,6 +8,7 @@ use synod_etcd_proto::etcdserverpb as pb;
 use synod_http::Mistake;
 use synod_mvcc::{Command, FIRST_CELL, KeyValue, Lies, Op, OpResult, Outcome, check_put};
 use synod_services::Credentials;
+use synod_services::access::shows_secrets;
 use tonic::Status;
 
 /// Between two looks whether a compaction has removed what it can.
@@ -38,8 +39,9 @@ impl Etcd {
         let other = self.of_range(&request.range)?;
         let door = other.as_ref().unwrap_or(self);
         door.read_barrier(serializable).await?;
-        let make = |found, at| {
-            let response = convert::range_response(found, Some(convert::header(at)));
+        let secrets = shows_secrets(&self.users(), &request.range);
+        let make = move |found, at| {
+            let response = convert::range_response(found, Some(convert::header(at)), secrets);
             let bytes: usize = response.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
             (make(response), bytes)
         };

@@ -1,6 +1,6 @@
 //! Objects and parts that are copied within the store.
 
-use crate::access::{self, Access, Wanted};
+use crate::access::{self, Access, Property, Wanted};
 use crate::blob_id::hex;
 use crate::conditions::{Conditions, range};
 use crate::copies::{Writer, Written};
@@ -29,7 +29,15 @@ struct Source {
     version: Option<String>,
 }
 
-async fn source(call: &Call) -> Outcome<Source> {
+/// The object that `x-amz-copy-source` names, decoded.
+pub struct SourceName<'a> {
+    pub bucket: String,
+    pub key: String,
+    pub version: Option<&'a str>,
+}
+
+/// Parses `x-amz-copy-source`. Policies judge the result, whichever way the client has spelled it.
+pub fn source_name(call: &Call) -> Outcome<SourceName<'_>> {
     let text = call.header("x-amz-copy-source").unwrap_or_default();
     let (path, id) = text.split_once("?versionId=").map_or((text, None), |(p, id)| (p, Some(id)));
     // Amazon reads a plus as a blank here, though not in paths.
@@ -40,6 +48,13 @@ async fn source(call: &Call) -> Outcome<Source> {
         let message = format!("x-amz-copy-source is {text:?}, not BUCKET/KEY of an object.");
         return Err(Refused::bad("InvalidArgument", message));
     };
+    Ok(SourceName { bucket: bucket.to_owned(), key: key.to_owned(), version: id })
+}
+
+/// Finds the source, if the caller may read it. `with_tags`: the copy gets the source's tags.
+async fn source(call: &Call, with_tags: bool) -> Outcome<Source> {
+    let name = source_name(call)?;
+    let (bucket, key, id) = (&*name.bucket, &*name.key, name.version);
     let record = need_bucket(&call.hub, bucket).await?;
     let action = if id.is_some() { "GetObjectVersion" } else { "GetObject" };
     let access = Access::read(&call.hub, bucket).await?;
@@ -50,6 +65,12 @@ async fn source(call: &Call) -> Outcome<Source> {
         }
         found => found?.head,
     };
+    if with_tags && !head.tags.is_empty() {
+        let action = if id.is_some() { "GetObjectVersionTagging" } else { "GetObjectTagging" };
+        access.need(call, Wanted { action, key, version: id }).await?;
+        let target = Access::read(&call.hub, &call.bucket).await?;
+        target.need_property(call, &Property::tags()).await?;
+    }
     if !Conditions::of(&call.head.headers, "x-amz-copy-source-").check_read(&head)? {
         return Err(Refused::failed_condition("x-amz-copy-source-if-none-match"));
     }
@@ -118,9 +139,10 @@ fn replaces(call: &Call, directive: &str) -> Outcome<bool> {
 pub async fn object(call: &Call) -> Outcome<Response<Body>> {
     let headers = &call.head.headers;
     refuse_unknown(headers)?;
-    let Source { head: source, is_target, version } = source(call).await?;
+    let own_tags = replaces(call, "x-amz-tagging-directive")?;
+    let Source { head: source, is_target, version } = source(call, !own_tags).await?;
     let replace = replaces(call, "x-amz-metadata-directive")?;
-    let tags = match replaces(call, "x-amz-tagging-directive")? {
+    let tags = match own_tags {
         true => tags::of_headers(headers)?,
         false => source.tags.clone(),
     };
@@ -142,6 +164,7 @@ pub async fn object(call: &Call) -> Outcome<Response<Body>> {
         tags,
         kept: locked,
         owner,
+        owner_number: call.who.number(),
         acl,
         ..Head::default()
     };
@@ -186,7 +209,7 @@ fn whole_range(text: &str, size: u64) -> Outcome<(u64, u64)> {
 /// UploadPartCopy.
 pub async fn part(call: &Call) -> Outcome<Response<Body>> {
     let (number, upload) = multipart::find_upload(call).await?;
-    let Source { head: source, version, .. } = source(call).await?;
+    let Source { head: source, version, .. } = source(call, false).await?;
     let bytes = match call.header("x-amz-copy-source-range") {
         None => (0, source.size),
         Some(text) => whole_range(text, source.size)?,

@@ -1,15 +1,18 @@
 //! DeleteObjects: up to 1,000 at once.
 
-use crate::access::{Access, Wanted};
+use crate::access::{Access, BYPASS, Wanted};
+use crate::audit;
 use crate::conditions::Conditions;
 use crate::error::{Outcome, Refused};
 use crate::history::is_id;
+use crate::hub::Hub;
 use crate::keyspace::Change;
 use crate::lock;
 use crate::payload::Payload;
 use crate::publish::{Done, Write, need_bucket, prepare, publish};
 use crate::router::{Call, xml_answer};
 use crate::sign::Checked;
+use crate::users::Pin;
 use crate::xml::{self, Element, Xml};
 use http::Response;
 use hyper::body::Incoming;
@@ -56,23 +59,31 @@ pub async fn objects(call: &Call, body: Incoming, checked: Checked) -> Outcome<R
     let quiet = request.get("Quiet") == Some("true");
     let mut all = Vec::with_capacity(names.len());
     let (mut may, mut refusals) = (Vec::with_capacity(names.len()), Vec::new());
-    for (at, (key, version)) in names.iter().enumerate() {
-        let action = if version.is_some() { "DeleteObjectVersion" } else { "DeleteObject" };
-        match access.need(call, Wanted { action, key, version: *version }).await {
-            Ok(()) => may.push(at),
-            Err(refused) => refusals.push((at, Err(refused))),
+    let mut pins = Vec::new();
+    for (at, name) in names.iter().enumerate() {
+        match permit(call, &access, name, passes).await {
+            Ok(pin) => {
+                may.push(at);
+                pins.extend(pin);
+            }
+            Err(refused) => {
+                audit::refused_object(call, name.0, &refused);
+                refusals.push((at, Err(refused)));
+            }
         }
     }
+    let hub = call.who.limit_pinned(call.hub.clone(), &call.bucket, Some(access.revision), pins);
+    let bucket = (&*hub, &*call.bucket);
     all.extend(refusals);
     let allowed: Vec<Named<'_>> = may.iter().map(|at| names[*at]).collect();
     for group in groups(&allowed) {
         let group: Vec<usize> = group.into_iter().map(|number| may[number]).collect();
         let some: Vec<&Asked<'_>> = group.iter().map(|at| &asked[*at]).collect();
-        let together = delete_together(call, &some, passes).await?;
+        let together = delete_together(bucket, &some, passes).await?;
         for (number, at) in group.into_iter().enumerate() {
             let done = match &together {
                 Some(done) => Ok(done[number].clone()),
-                None => delete_alone(call, &asked[at], passes).await,
+                None => delete_alone(bucket, &asked[at], passes).await,
             };
             all.push((at, done));
         }
@@ -83,6 +94,20 @@ pub async fn objects(call: &Call, body: Incoming, checked: Checked) -> Outcome<R
         tell(&mut xml, &names[at], done, quiet);
     }
     Ok(xml_answer(xml))
+}
+
+/// Refuses an object that the caller may not delete.
+async fn permit(
+    call: &Call,
+    access: &Access,
+    &(key, version): &Named<'_>,
+    passes: bool,
+) -> Outcome<Option<Pin>> {
+    let action = if version.is_some() { "DeleteObjectVersion" } else { "DeleteObject" };
+    if passes && version.is_some() {
+        access.need(call, Wanted { action: BYPASS, key, version }).await?;
+    }
+    access.need(call, Wanted { action, key, version }).await
 }
 
 /// Which objects go with one transaction each. It knows a key once, so versions of the same key are in
@@ -102,7 +127,7 @@ fn groups(names: &[Named<'_>]) -> Vec<Vec<usize>> {
 
 /// All of them in one transaction. `None`: somebody has written one meanwhile, or one must not go.
 async fn delete_together(
-    call: &Call,
+    (hub, bucket): (&Hub, &str),
     all_asked: &[&Asked<'_>],
     passes: bool,
 ) -> Outcome<Option<Vec<Done>>> {
@@ -110,28 +135,31 @@ async fn delete_together(
         return Ok(None);
     }
     if all_asked.iter().any(|asked| asked.1.for_writes()) {
-        call.hub.keys.barrier().await?;
+        hub.keys.barrier().await?;
     }
     let (mut change, mut all) = (Change::default(), Vec::new());
     for Asked(name, conditions) in all_asked {
-        let key = (&*call.bucket, name.0);
-        match prepare(&call.hub, key, write(name, passes), conditions, &mut change).await {
+        let key = (bucket, name.0);
+        match prepare(hub, key, write(name, passes), conditions, &mut change).await {
             Ok(done) => all.push(done),
             Err(refused) if refused.status.is_client_error() => return Ok(None),
             Err(refused) => return Err(refused),
         }
     }
-    let done = change.is_empty() || call.hub.keys.commit(change).await?;
+    let done = change.is_empty() || hub.keys.commit(change).await?;
     Ok(done.then_some(all))
 }
 
-async fn delete_alone(call: &Call, asked: &Asked<'_>, passes: bool) -> Outcome<Done> {
+async fn delete_alone(
+    (hub, bucket): (&Hub, &str),
+    asked: &Asked<'_>,
+    passes: bool,
+) -> Outcome<Done> {
     let Asked(name, conditions) = asked;
     if let Some(id) = name.1.filter(|id| !is_id(id)) {
         return Err(Refused::no_version(name.0, id));
     }
-    let key = (&*call.bucket, name.0);
-    publish(&call.hub, key, write(name, passes), conditions, &Change::default()).await
+    publish(hub, (bucket, name.0), write(name, passes), conditions, &Change::default()).await
 }
 
 fn tell(xml: &mut Xml, (key, version): &Named<'_>, done: Outcome<Done>, quiet: bool) {

@@ -12,9 +12,10 @@ use crate::query::{Query, encode, encode_path};
 use crate::router::{Call, check_key, name_of, xml_answer};
 use crate::users::Who;
 use crate::xml::Xml;
-use crate::{sign, sums, tags, time};
+use crate::{audit, sign, sums, tags, time};
 use bytes::{Bytes, BytesMut};
 use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE, HOST, HeaderName, HeaderValue, LOCATION};
+use http::header::{REFERER, USER_AGENT};
 use http::request::Parts;
 use http::{HeaderMap, Method, Response, StatusCode};
 use http_body_util::BodyExt;
@@ -191,7 +192,9 @@ fn headers(fields: &BTreeMap<String, String>) -> Outcome<HeaderMap> {
         let name = if name == "acl" { "x-amz-acl" } else { name };
         let is_signature = ["x-amz-algorithm", "x-amz-credential", "x-amz-date", "x-amz-signature"];
         let is_plain = ["cache-control", "expires"].contains(&name) || name.starts_with("content-");
-        if !is_plain && !name.starts_with("x-amz-") || is_signature.contains(&name) {
+        // A form never copies, so a policy must not take it for a copy.
+        let is_dropped = is_signature.contains(&name) || name.starts_with("x-amz-copy-source");
+        if !is_plain && !name.starts_with("x-amz-") || is_dropped {
             continue;
         }
         let pair =
@@ -233,6 +236,7 @@ pub async fn post(hub: Arc<Hub>, mut head: Parts, mut body: Incoming) -> Outcome
         let mark = format!("\r\n--{mark}").into_bytes();
         let (mut fields, rest) = begin(&mut body, &mark).await?;
         let (bucket, _) = name_of(head.uri.path())?;
+        audit::claims(&head, sign::signer_of_form(&fields.all).as_deref());
         let (who, (least, most)) = admit(&hub, &bucket, &mut fields).await?;
         let key = fields.all.get("key").filter(|key| !key.is_empty()).cloned();
         let key = key.ok_or_else(|| Refused::bad("InvalidArgument", "The form has no key."))?;
@@ -254,9 +258,11 @@ pub async fn post(hub: Arc<Hub>, mut head: Parts, mut body: Incoming) -> Outcome
             return Err(refused);
         }
     };
-    let host = head.headers.get(HOST).cloned();
-    head.headers.clone_from(&headers);
-    head.headers.extend(host.map(|host| (HOST, host)));
+    // Policies have conditions on the last two.
+    let sent = std::mem::replace(&mut head.headers, headers.clone());
+    for name in [HOST, REFERER, USER_AGENT] {
+        head.headers.extend(sent.get(&name).cloned().map(|value| (name, value)));
+    }
     head.method = Method::PUT;
     let call = Call { hub, head, query: Query::default(), bucket, key, who };
     let place = format!("{}/{}/{}", call.origin(), call.bucket, encode_path(&call.key));

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `access` | the key pair that requests are signed with |
 //! | `secret` | by which the nodes know each other |
+//! | `_user/NAME` | when the name went to its present user: see [`synod_coord::S3_USERS`] |
 //! | `node/NAME` | where a node's objects are reached |
 //! | `bucket/NAME` | [`Bucket`] |
 //! | `setting/BUCKET/NAME` | what a bucket has beside: tags, CORS, lifecycle |
@@ -162,9 +163,9 @@ pub fn decode<T: DeserializeOwned>(pair: &Pair) -> Result<T, Fault> {
 /// Where everything is.
 pub const ROOT: &str = "synod/s3/";
 /// A [`Access`].
-pub const ACCESS: &str = "synod/s3/access";
+pub const ACCESS: &str = synod_coord::S3_ACCESS;
 /// A [`Secret`].
-pub const SECRET: &str = "synod/s3/secret";
+pub const SECRET: &str = synod_coord::S3_SECRET;
 
 /// What there are keys of. Buckets may have these names, too.
 pub const KINDS: [&str; 11] = [
@@ -394,12 +395,15 @@ pub struct Head {
     /// The user who has written it. `None`: it belongs to the cluster, as the bucket does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Owner,
+    /// The owner's user number at that time, which tells the owner from a later user of the name.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub owner_number: u64,
     /// Its ACL. `None`: the owner has all rights.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub acl: Option<Vec<Grant>>,
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
@@ -416,6 +420,8 @@ pub struct Upload {
     /// As of the object that it makes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Owner,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub owner_number: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub acl: Option<Vec<Grant>>,
 }

@@ -13,6 +13,7 @@
 
 mod access;
 mod attributes;
+mod audit;
 mod blob_id;
 mod block;
 mod buckets;
@@ -23,6 +24,7 @@ mod conditions;
 mod copies;
 mod copy;
 mod cors;
+mod credentials;
 mod delete_many;
 mod dial;
 mod error;
@@ -30,6 +32,7 @@ mod expire;
 mod explain;
 mod form;
 mod history;
+mod hoist;
 mod holders;
 mod host_style;
 mod hub;
@@ -80,10 +83,12 @@ pub use holders::Holders;
 pub use keyspace::{
     ACCESS, Access, Change, Fault, Keyspace, Later, Node, Pair, ROOT, Rights, Snapshot, of_bucket,
 };
+pub use query::encode as encode_name;
 pub use registry::BUCKET as IMAGES;
 pub use scrub::Scrub;
 pub use sign::presign;
 pub use start::{Objects, Settings, start};
+pub use users::pair_of_user;
 pub use work::{NodeStatus, Status};
 
 /// Where the nodes' addresses are: `synod/s3/node/NAME`.

@@ -19,9 +19,9 @@ use synod_http::Body;
 /// S3's limits on a bucket's default.
 const DAYS_MAX: u32 = 36_500;
 const YEARS_MAX: u32 = 100;
-const MODE: &str = "x-amz-object-lock-mode";
-const UNTIL: &str = "x-amz-object-lock-retain-until-date";
-const HOLD: &str = "x-amz-object-lock-legal-hold";
+pub const MODE: &str = "x-amz-object-lock-mode";
+pub const UNTIL: &str = "x-amz-object-lock-retain-until-date";
+pub const HOLD: &str = "x-amz-object-lock-legal-hold";
 
 impl Mode {
     fn read(text: &str) -> Option<Mode> {

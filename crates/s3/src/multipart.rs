@@ -67,7 +67,8 @@ pub async fn create(call: &Call) -> Outcome<Response<Body>> {
     let headers = &call.head.headers;
     let (tags, locked) = (tags::of_headers(headers)?, lock::of_headers(headers, &bucket)?);
     let (owner, acl) = access::of_new_object(call).await?;
-    let upload = Upload { started, headers: kept(headers)?, sum, tags, kept: locked, owner, acl };
+    let (headers, owner_number) = (kept(headers)?, call.who.number());
+    let upload = Upload { started, headers, sum, tags, kept: locked, owner, owner_number, acl };
     let id = BlobId::new(started).to_string();
     let mut change = Change::default();
     change.conditions.push(is_there(keys::bucket(&call.bucket)));
@@ -280,6 +281,7 @@ pub async fn complete(call: &Call, body: Incoming, checked: Checked) -> Outcome<
         tags: upload.tags,
         kept: upload.kept,
         owner: upload.owner,
+        owner_number: upload.owner_number,
         acl: upload.acl,
         upload: id(call).to_owned(),
         ..joined(&parts)

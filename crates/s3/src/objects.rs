@@ -176,7 +176,8 @@ pub async fn put_payload(
         let tags = tags.map_or_else(|| tags::of_headers(headers), Ok)?;
         let (headers, kept) = (kept(headers)?, lock::of_headers(headers, &bucket)?);
         let (owner, acl) = access::of_new_object(call).await?;
-        Ok(Head { headers, tags, kept, owner, acl, ..Head::default() })
+        let owner_number = call.who.number();
+        Ok(Head { headers, tags, kept, owner, owner_number, acl, ..Head::default() })
     };
     let known = match may.await {
         Ok(known) => known,

@@ -13,7 +13,8 @@ use crate::xml::Xml;
 use crate::{
     access, attributes, buckets, copy, cors, delete_many, explain, form, lifecycle, list, lock,
 };
-use crate::{multipart, objects, registry, scrub, serve, tags, time, unset, users, versions};
+use crate::{audit, credentials, hoist, sign_old};
+use crate::{multipart, objects, registry, scrub, serve, tags, time, unset, versions};
 use http::header::{CONNECTION, CONTENT_TYPE, EXPECT, HeaderValue};
 use http::request::Parts;
 use http::{Method, Response, StatusCode, Version};
@@ -26,7 +27,7 @@ const KEY_BYTES_MAX: usize = 1_024;
 
 /// Parameters that make another operation of a request. Those that are not built must be refused: to
 /// pass them over would do something else than was asked for.
-const OPERATIONS: [&str; 49] = [
+const OPERATIONS: [&str; 50] = [
     "abac",
     "accelerate",
     "acl",
@@ -68,6 +69,7 @@ const OPERATIONS: [&str; 49] = [
     "synod-explain",
     "synod-holders",
     "synod-key",
+    "synod-rotate",
     "synod-scrub",
     "tagging",
     "torrent",
@@ -129,7 +131,7 @@ impl Call {
 }
 
 /// Answers a client, or another node.
-pub async fn answer(hub: Arc<Hub>, request: Request) -> Response<Body> {
+pub async fn answer(hub: Arc<Hub>, mut request: Request) -> Response<Body> {
     let path = request.uri().path().to_owned();
     if path.starts_with(OWN) {
         return serve::answer(&hub, request).await;
@@ -140,6 +142,7 @@ pub async fn answer(hub: Arc<Hub>, request: Request) -> Response<Body> {
     let is_empty = request.body().is_end_stream();
     let asked = cors::Asked::of(&request).filter(|_| *request.method() != Method::OPTIONS);
     let images = registry::has(&path);
+    let attempt = audit::Attempt::attach(&mut request);
     let answered = match images {
         true => registry::answer(hub.clone(), request).await,
         false => operation(hub.clone(), request).await,
@@ -147,6 +150,7 @@ pub async fn answer(hub: Arc<Hub>, request: Request) -> Response<Body> {
     let mut response = match answered {
         Ok(response) => response,
         Err(refused) => {
+            attempt.refused(&refused);
             if refused.status.is_server_error() && refused.status != StatusCode::NOT_IMPLEMENTED {
                 let (code, error) = (refused.code, &refused.message);
                 tracing::warn!(path, code, error, "a request for an object failed");
@@ -200,7 +204,8 @@ async fn operation(hub: Arc<Hub>, request: Request) -> Outcome<Response<Body>> {
 async fn of_all(call: &Call, named: &str, body: Incoming) -> Outcome<Response<Body>> {
     match (call.head.method.as_str(), named) {
         ("GET", "") => buckets::list(call).await,
-        ("GET", "synod-key") => users::key(call).await,
+        ("GET", "synod-key") => credentials::of_user(call).await,
+        ("POST", "synod-rotate") => credentials::rotate(call).await,
         ("GET" | "POST", "synod-scrub") => scrub::answer(call).await,
         _ => unknown(call, "the service", named, body).await,
     }
@@ -299,16 +304,23 @@ async fn unknown(call: &Call, what: &str, named: &str, body: Incoming) -> Outcom
 }
 
 /// Checks who has signed a request, and finds out what it is about and whether he may ask for it.
-async fn admit(hub: Arc<Hub>, head: Parts) -> Outcome<(Call, Checked)> {
+async fn admit(hub: Arc<Hub>, mut head: Parts) -> Outcome<(Call, Checked)> {
     let query = Query::read(head.uri.query().unwrap_or_default())?;
     let (bucket, key) = name_of(head.uri.path())?;
+    // Version 2 signs headers in the query as headers, and version 4 as parameters.
+    if sign_old::is_old(&query) || sign_old::in_header(&head).is_some() {
+        hoist::into_headers(&query, &mut head.headers)?;
+    }
     let (who, checked) = match sign::is_signed(&head, &query) {
         false => (Who::Anybody, sign::unsigned(&head)?),
         true => {
-            let (access, who) = hub.signer(sign::signer(&head, &query).as_deref()).await?;
+            let access_key = sign::signer(&head, &query);
+            audit::claims(&head, access_key.as_deref());
+            let (access, who) = hub.signer(access_key.as_deref()).await?;
             (who, sign::check(&head, &query, &access, time::now() / 1_000)?)
         }
     };
+    hoist::into_headers(&query, &mut head.headers)?;
     if let Some(id) = query.get("versionId").filter(|id| !id.is_empty() && !is_id(id)) {
         let message = format!("versionId={id} cannot be a version.");
         return Err(Refused::bad("InvalidArgument", message));

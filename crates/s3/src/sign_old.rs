@@ -2,6 +2,7 @@
 //! otherwise, and old programs know nothing else.
 
 use crate::error::{Outcome, Refused};
+use crate::hoist;
 use crate::keyspace::Access;
 use crate::query::Query;
 use crate::router::is_operation;
@@ -125,7 +126,9 @@ pub fn check(head: &Parts, query: &Query, access: &Access, now: u64) -> Outcome<
         let message = format!("The URL was good until {}.", time::compact(expires));
         return Err(Refused::denied("AccessDenied", message));
     }
-    let others: Vec<_> = query.0.iter().filter(|(name, _)| !OWN.contains(&name.as_str())).collect();
+    // Parameters that stand for headers are signed as headers.
+    let is_other = |name: &str| !OWN.contains(&name) && !hoist::is_header(name);
+    let others: Vec<_> = query.0.iter().filter(|(name, _)| is_other(name)).collect();
     if let Some((name, _)) = others.iter().find(|(name, _)| !is_signed(name)) {
         return Err(unsigned(name));
     }

@@ -13,13 +13,11 @@ use crate::hub::Hub;
 use crate::keyspace::{self as keys, Access, Change, Fault, Keyspace, Later, Pair};
 use crate::keyspace::{Rights, Secret, Snapshot};
 use crate::query::{decode, encode};
-use crate::router::Call;
-use http::header::{CONTENT_TYPE, HeaderValue};
-use http::{Response, StatusCode};
+use http::StatusCode;
 use ring::hmac;
 use std::sync::Arc;
+use synod_coord::S3_USERS;
 use synod_coord::txn::written_at;
-use synod_http::Body;
 
 /// What a user's access key begins with; his name follows.
 const OF_USER: &str = "user-";
@@ -35,6 +33,39 @@ pub enum Who {
     User(String, u64),
     /// Nobody has signed it: it reads what everybody may read.
     Anybody,
+}
+
+/// A caller, as owners, grants and policies are matched against them.
+#[derive(Clone, Copy)]
+pub struct Identity<'a> {
+    pub who: &'a Who,
+    /// The revision of users just before this user was added, if that was recorded.
+    pub added_after: Option<u64>,
+}
+
+impl Identity<'_> {
+    /// Returns whether a record that names a user means this caller. `number` is the user number
+    /// in the record: a new password raises a user's number, so it is compared with the time when
+    /// the caller was added, and not with the caller's present number.
+    pub fn is(&self, name: &str, number: u64) -> bool {
+        self.who.name() == Some(name) && self.added_after.is_none_or(|added| number > added)
+    }
+}
+
+/// An object's record at the revision on which a permission depends; 0: there was none.
+pub struct Pin {
+    pub key: Vec<u8>,
+    pub revision: i64,
+}
+
+/// Returns the user whom an access key names.
+pub fn user_of(access_key: &str) -> Option<String> {
+    decode(access_key.strip_prefix(OF_USER)?).ok()
+}
+
+/// Derives a user's pair from the stored value of the secret. `None`: the value is damaged.
+pub fn pair_of_user(secret: &[u8], user: &str, number: u64) -> Option<Access> {
+    Some(pair(&serde_json::from_slice(secret).ok()?, user, number))
 }
 
 /// The pair of a user. His name is encoded, since not every client can send all characters.
@@ -59,19 +90,34 @@ fn rights(all: &dyn Keyspace, user: &str, bucket: &str) -> Option<Rights> {
 impl Hub {
     /// The pair that a request must be signed with, if it says that it is with this access key.
     pub async fn signer(&self, access_key: Option<&str>) -> Outcome<(Access, Who)> {
-        let cluster = self.keys.get(keys::ACCESS.into()).await?;
-        let cluster =
-            cluster.ok_or_else(|| Refused::later("This node has just started; try again."))?;
-        let cluster: Access = keys::decode(&cluster)?;
-        let user = access_key.filter(|key| *key != cluster.access_key);
-        if let Some(user) = user.and_then(|key| decode(key.strip_prefix(OF_USER)?).ok()) {
-            // Users that were removed before the request are not known any more.
-            self.keys.barrier().await?;
-            if let Some((access, number)) = self.user(&user).await? {
-                return Ok((access, Who::User(user, number)));
-            }
+        let known = self.cluster_pair().await?;
+        let Some(access_key) = access_key.filter(|key| *key != known.access_key) else {
+            return Ok((known, Who::Cluster));
+        };
+        // A user may have been removed, or the secrets rotated, just before the request.
+        self.keys.barrier().await?;
+        let cluster = self.cluster_pair().await?;
+        if let Some(user) = user_of(access_key).filter(|_| access_key != cluster.access_key)
+            && let Some((access, number)) = self.user(&user).await?
+        {
+            return Ok((access, Who::User(user, number)));
         }
         Ok((cluster, Who::Cluster))
+    }
+
+    async fn cluster_pair(&self) -> Outcome<Access> {
+        let pair = self.keys.get(keys::ACCESS.into()).await?;
+        let pair = pair.ok_or_else(|| Refused::later("This node has just started; try again."))?;
+        Ok(keys::decode(&pair)?)
+    }
+
+    /// Looks up what tells the caller from earlier users of the same name.
+    pub async fn identity<'a>(&self, who: &'a Who) -> Outcome<Identity<'a>> {
+        let mark = match who.name() {
+            Some(name) => self.keys.get(format!("{S3_USERS}{name}").into_bytes()).await?,
+            None => None,
+        };
+        Ok(Identity { who, added_after: mark.map(|mark| keys::decode(&mark)).transpose()? })
     }
 
     /// One of the cluster's users.
@@ -81,7 +127,7 @@ impl Hub {
     }
 
     /// A user's pair, and his number.
-    async fn user(&self, user: &str) -> Outcome<Option<(Access, u64)>> {
+    pub async fn user(&self, user: &str) -> Outcome<Option<(Access, u64)>> {
         let Some(rights) = self.keys.rights(user, "") else { return Ok(None) };
         let secret = self.keys.get(keys::SECRET.into()).await?;
         let secret = secret.map(|secret| keys::decode::<Secret>(&secret)).transpose()?;
@@ -90,6 +136,22 @@ impl Hub {
 }
 
 impl Who {
+    /// Returns the user's name, if this is a user.
+    pub fn name(&self) -> Option<&str> {
+        match self {
+            Who::User(name, _) => Some(name),
+            Who::Cluster | Who::Anybody => None,
+        }
+    }
+
+    /// Returns the user's number, or 0 if this is no user.
+    pub fn number(&self) -> u64 {
+        match self {
+            Who::User(_, number) => *number,
+            Who::Cluster | Who::Anybody => 0,
+        }
+    }
+
     fn rights(&self, hub: &Hub, bucket: &str) -> Rights {
         match self {
             Who::Anybody => Rights::default(),
@@ -145,12 +207,23 @@ impl Who {
     /// The store, as he may change it: by his roles, or by the bucket's rules if they have let him in when
     /// they had this revision.
     pub fn limit(&self, hub: Arc<Hub>, bucket: &str, rules: Option<i64>) -> Arc<Hub> {
+        self.limit_pinned(hub, bucket, rules, Vec::new())
+    }
+
+    /// The same, and the pinned objects can be changed only as long as they are what they were.
+    pub fn limit_pinned(
+        &self,
+        hub: Arc<Hub>,
+        bucket: &str,
+        rules: Option<i64>,
+        pins: Vec<Pin>,
+    ) -> Arc<Hub> {
         match self {
             Who::Cluster => hub,
             Who::User(..) | Who::Anybody => {
                 let all = hub.clone();
                 let (who, bucket) = (self.clone(), bucket.to_owned());
-                let limited = Limited { hub, who, bucket, rules };
+                let limited = Limited { hub, who, bucket, rules, pins };
                 Arc::new(all.with_keys(Arc::new(limited)))
             }
         }
@@ -164,6 +237,7 @@ struct Limited {
     bucket: String,
     /// The revision of the bucket's rules that allow this; `None`: only his roles can.
     rules: Option<i64>,
+    pins: Vec<Pin>,
 }
 
 impl Keyspace for Limited {
@@ -189,17 +263,24 @@ impl Keyspace for Limited {
         let Some(revision) = self.rules else {
             return Box::pin(async { Err(Fault::Forbidden) });
         };
-        let rules = access::key(&self.bucket);
-        change.conditions.push(written_at(rules.clone(), revision));
+        let touched = |pin: &&Pin| {
+            change.puts.iter().any(|(key, _)| *key == pin.key)
+                || change.deletes.iter().any(|range| range.key == pin.key)
+        };
+        let pins = self.pins.iter().filter(touched).map(|pin| (pin.key.clone(), pin.revision));
+        let premises: Vec<_> = pins.chain([(access::key(&self.bucket), revision)]).collect();
+        change.conditions.extend(premises.iter().map(|(key, at)| written_at(key.clone(), *at)));
         Box::pin(async move {
             if self.hub.keys.commit(change).await? {
                 return Ok(true);
             }
-            let now = self.hub.keys.get(rules).await?.map_or(0, |pair| pair.revision);
-            match now == revision {
-                true => Ok(false),
-                false => Err(Fault::Unavailable("the bucket's policy or ACL was changed".into())),
+            for (key, revision) in premises {
+                if self.hub.keys.get(key).await?.map_or(0, |pair| pair.revision) != revision {
+                    let why = "the bucket's policy or ACL, or the object, was changed";
+                    return Err(Fault::Unavailable(why.into()));
+                }
             }
+            Ok(false)
         })
     }
 
@@ -212,22 +293,9 @@ impl Keyspace for Limited {
     }
 }
 
-fn no_user(name: &str) -> Refused {
+pub fn no_user(name: &str) -> Refused {
     let message = format!("The cluster has no user {name:?}.");
     Refused::new(StatusCode::NOT_FOUND, "NoSuchEntity", message)
-}
-
-/// The pair of a user, for who may do everything.
-pub async fn key(call: &Call) -> Outcome<Response<Body>> {
-    call.who.need_root(&call.hub, "ask for pairs")?;
-    call.hub.keys.barrier().await?;
-    let name = call.query.get("synod-key").unwrap_or_default();
-    let (access, _) = call.hub.user(name).await?.ok_or_else(|| no_user(name))?;
-    let text = serde_json::to_string(&access).map_err(|e| Refused::internal(e.to_string()))?;
-    let mut response = Response::new(Body::from(text));
-    let kind = HeaderValue::from_static("application/json");
-    response.headers_mut().insert(CONTENT_TYPE, kind);
-    Ok(response)
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ mod log_tail;
 mod monitor;
 mod node;
 pub mod notify;
+mod object_key;
 mod objects;
 mod places;
 mod proxy;

@@ -241,6 +241,7 @@ async fn open(
         monitor::route(&mut front, monitor, (&settings.name, handle, &ask));
     }
     objects.route(&mut front);
+    crate::object_key::route(&mut front, door.keyspace());
     if settings.jobs {
         jobs::route(&mut front, &settings.data_dir);
     }

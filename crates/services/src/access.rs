@@ -5,6 +5,7 @@
 //! - Work that nobody is known to have asked for may do nothing ([`who`] is `Nobody`).
 //! - A write carries the revision of users at which it was allowed, and does nothing if its cell
 //!   has heard of a change since ([`Command::Checked`]); all have when the change is answered.
+//! - Only root may ask for one of Synod's secrets by its key, or compare or sort by its value.
 
 pub use synod_coord::{Need, Who};
 
@@ -13,8 +14,10 @@ use crate::{Error, Keyspace, Result, session};
 use bytes::Bytes;
 use std::net::IpAddr;
 use std::sync::Arc;
-use synod_coord::{governing, session_key};
-use synod_mvcc::{Command, KeyRange, Op, Right, TxnRequest, Users};
+use synod_coord::{covers_secret, governing, is_secret, session_key};
+use synod_mvcc::{
+    Command, CompareTarget, KeyRange, Op, RangeRequest, Right, SortTarget, TxnRequest, Users,
+};
 use tokio::task::JoinHandle;
 
 /// Who asks, and from where.
@@ -197,6 +200,30 @@ pub fn permit_in(users: &Users, range: &KeyRange, right: Right) -> Result<()> {
     }
 }
 
+/// Refuses a read that the caller's roles do not cover, or that would disclose a secret.
+pub fn permit_range(users: &Users, request: &RangeRequest) -> Result<()> {
+    let range = &request.range;
+    permit_in(users, range, Right::Read)?;
+    // The position of a value among values that the caller has chosen gives it away, bit by bit.
+    let discloses =
+        names_secret(range) || request.target == SortTarget::Value && covers_secret(range);
+    if discloses { permit_secrets(users) } else { Ok(()) }
+}
+
+/// Returns whether the caller gets the values of secrets in this range. With users, that takes root
+/// and the exact key, so that no listing or dump includes them by accident.
+pub fn shows_secrets(users: &Users, range: &KeyRange) -> bool {
+    !users.enabled || names_secret(range) && permit_secrets(users).is_ok()
+}
+
+fn names_secret(range: &KeyRange) -> bool {
+    range.end.is_empty() && is_secret(&range.key)
+}
+
+fn permit_secrets(users: &Users) -> Result<()> {
+    if users.enabled { admits(users, &who(), Need::Root) } else { Ok(()) }
+}
+
 fn permit_put(users: &Users, key: &Bytes, reads: bool) -> Result<()> {
     let range = KeyRange { key: key.clone(), end: Default::default() };
     permit_delete(users, &range, reads)
@@ -211,10 +238,13 @@ fn permit_delete(users: &Users, range: &KeyRange, reads: bool) -> Result<()> {
 pub fn permit_txn(users: &Users, txn: &TxnRequest) -> Result<()> {
     for compare in &txn.compare {
         permit_in(users, &compare.range, Right::Read)?;
+        if matches!(compare.target, CompareTarget::Value(_)) && covers_secret(&compare.range) {
+            permit_secrets(users)?;
+        }
     }
     for op in txn.success.iter().chain(&txn.failure) {
         match op {
-            Op::Range(range) => permit_in(users, &range.range, Right::Read)?,
+            Op::Range(range) => permit_range(users, range)?,
             Op::Put(put) => permit_put(users, &put.key, put.prev_kv)?,
             Op::Delete(delete) => permit_delete(users, &delete.range, delete.prev_kv)?,
             Op::Txn(txn) => permit_txn(users, txn)?,

@@ -141,6 +141,7 @@ pub async fn leader(cell: &Keyspace, name: &[u8]) -> Result<(KeyValue, Stamp)> {
 
 /// The head of the queue under `name`.
 async fn head(cell: &Keyspace, name: &[u8]) -> Result<(Option<KeyValue>, Stamp)> {
+    not_reserved(name)?;
     cell.handle().barrier().await?;
     let (queue, revision) = read(cell, name).await?;
     let first = holders(&queue).next().map(|c| c.kv.clone());

@@ -1,5 +1,6 @@
 //! Reads of a cell's keys.
 
+use crate::access::permit_range;
 use crate::error::STOPPED;
 use crate::{Error, Keyspace, LOCKED_WITHIN, Result, Stamp, pause};
 use bytes::Bytes;
@@ -7,7 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 use synod_host::HostView;
 use synod_mvcc::{
-    Error as StateError, KeyRange, KeyValue, Parts, Published, RangeRequest, RangeResult, Right,
+    Error as StateError, KeyRange, KeyValue, Parts, Published, RangeRequest, RangeResult,
 };
 use tokio::sync::Semaphore;
 
@@ -44,7 +45,7 @@ impl Keyspace {
         request: RangeRequest,
         make: impl FnOnce(RangeResult, Stamp) -> T + Send + 'static,
     ) -> Result<T> {
-        self.permit(&request.range, Right::Read)?;
+        permit_range(&self.users(), &request)?;
         let at = self.stamp(published.revision(), self.handle().term());
         let few = published.range_of_few(&request, INLINE_MAX, INLINE_BYTES_MAX);
         if let Some(result) = few? {

@@ -4,6 +4,8 @@ use crate::{Error, Keyspace, Result, Stamp};
 use bytes::Bytes;
 use std::time::Duration;
 use synod_cell::Work;
+use synod_coord::txn::{change_if, put};
+use synod_coord::{S3_BUCKETS, S3_USERS, prefix_range};
 use synod_host::{Handle, HostView};
 use synod_mvcc::{Command, Published, ROOT, UsersChange};
 
@@ -12,6 +14,9 @@ pub async fn change(cell: &Keyspace, change: UsersChange) -> Result<Stamp> {
     let is_first = !cell.handle().published().users().were_changed();
     if is_first && let Some(old) = cell.handle().behind().await.iter().find(|m| m.is_old) {
         return Err(Error::Precondition(format!("nothing was changed: {old}")));
+    }
+    if let UsersChange::AddUser(name, _) = &change {
+        void_earlier_grants(cell, name).await?;
     }
     let (_, at) = cell.agree(&Command::Users(change)).await?;
     let cells = cell.handle().published().cells().clone();
@@ -25,6 +30,20 @@ pub async fn change(cell: &Keyspace, change: UsersChange) -> Result<Stamp> {
             other.name
         ))),
     }
+}
+
+/// Records that the name is about to go to a new user, who must not inherit objects, ACL grants or
+/// policy statements. Without buckets there are none, and the keyspace's revision stays as in etcd.
+async fn void_earlier_grants(cell: &Keyspace, name: &str) -> Result<()> {
+    cell.barrier().await?;
+    let published = cell.handle().published();
+    let users = published.users();
+    let buckets = published.page(&prefix_range(S3_BUCKETS.as_bytes()), 1, usize::MAX)?;
+    if buckets.is_empty() || users.users.contains_key(name) {
+        return Ok(());
+    }
+    let mark = put(format!("{S3_USERS}{name}"), users.revision.to_string(), 0);
+    cell.run(change_if(Vec::new(), vec![mark])).await.map(drop)
 }
 
 /// Has access checked from now on.

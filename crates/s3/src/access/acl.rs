@@ -2,7 +2,8 @@
 
 use crate::buckets::OWNER;
 use crate::error::{Outcome, Refused};
-use crate::users::Who;
+use crate::keyspace::is_default;
+use crate::users::{Identity, Who};
 use crate::xml::{Element, Xml};
 use http::HeaderMap;
 use serde::{Deserialize, Serialize};
@@ -65,6 +66,26 @@ impl Permission {
 pub struct Grant {
     pub to: Grantee,
     pub may: Permission,
+    /// The grantee's user number when the grant was made; 0 if that is no user, or not known.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub number: u64,
+}
+
+impl Grant {
+    fn new(to: Grantee, may: Permission) -> Grant {
+        Grant { to, may, number: 0 }
+    }
+
+    /// Returns whether this grant gives the caller a permission.
+    pub fn gives(&self, caller: Identity<'_>, wanted: Permission) -> bool {
+        let is_meant = match &self.to {
+            Grantee::Everybody => true,
+            Grantee::Cluster => *caller.who == Who::Cluster,
+            Grantee::Users => *caller.who != Who::Anybody,
+            Grantee::User(name) => caller.is(name, self.number),
+        };
+        is_meant && (self.may == wanted || self.may == Permission::FullControl)
+    }
 }
 
 /// Who owns a thing: one of the cluster's users, or the cluster.
@@ -76,35 +97,9 @@ impl Grantee {
     }
 
     /// Whether this is for everybody, or for everybody who signs.
-    fn is_public(&self) -> bool {
+    pub fn is_public(&self) -> bool {
         matches!(self, Grantee::Users | Grantee::Everybody)
     }
-
-    fn is(&self, who: &Who) -> bool {
-        match (self, who) {
-            (Grantee::Everybody, _) | (Grantee::Cluster, Who::Cluster) => true,
-            (Grantee::Users, who) => *who != Who::Anybody,
-            (Grantee::User(name), Who::User(user, _)) => name == user,
-            _ => false,
-        }
-    }
-}
-
-/// Whether an ACL gives somebody a right. Owners may always read and write the ACL itself.
-pub fn allows(
-    (grants, owner): (Option<&[Grant]>, &Owner),
-    who: &Who,
-    wanted: Permission,
-    ignores_public: bool,
-) -> bool {
-    let owns = Grantee::of_owner(owner).is(who);
-    let Some(grants) = grants else { return owns };
-    let of_acl = matches!(wanted, Permission::ReadAcp | Permission::WriteAcp);
-    let counts = |grant: &&Grant| !(ignores_public && grant.to.is_public());
-    let gives = |grant: &Grant| {
-        grant.to.is(who) && (grant.may == wanted || grant.may == Permission::FullControl)
-    };
-    owns && of_acl || grants.iter().filter(counts).any(gives)
 }
 
 /// Whether an ACL gives anything to people whom it does not name.
@@ -173,7 +168,7 @@ fn canned(name: &str, owner: &Owner, of_object: bool) -> Outcome<Option<Vec<Gran
     }
     let own = (Grantee::of_owner(owner), Permission::FullControl);
     let all = others.iter().cloned().chain([own]);
-    Ok(Some(all.map(|(to, may)| Grant { to, may }).collect()))
+    Ok(Some(all.map(|(to, may)| Grant::new(to, may)).collect()))
 }
 
 /// Who has a permission by a header: `id="ann", uri="http://..."`.
@@ -191,7 +186,7 @@ fn listed(text: &str, may: Permission, knows: Knows<'_>) -> Outcome<Vec<Grant>> 
                 return Err(Refused::bad("InvalidArgument", message));
             }
         };
-        Ok(Grant { to, may })
+        Ok(Grant::new(to, may))
     };
     text.split(',').map(one).collect()
 }
@@ -259,7 +254,7 @@ pub fn of_document(document: &Element, knows: Knows<'_>) -> Outcome<(Vec<Grant>,
             (.., Some(address)) => of_email(address, knows)?,
             _ => return Err(malformed("a Grantee has no ID, URI or EmailAddress")),
         };
-        Ok(Grant { to, may })
+        Ok(Grant::new(to, may))
     };
     let grants = list.children.iter().filter(|child| child.name == "Grant").map(grant);
     let owner = document.child("Owner").and_then(|owner| owner.get("ID")).map(str::to_owned);
@@ -268,7 +263,7 @@ pub fn of_document(document: &Element, knows: Knows<'_>) -> Outcome<(Vec<Grant>,
 
 /// The document that shows an ACL.
 pub fn show(grants: Option<&[Grant]>, owner: &Owner) -> Xml {
-    let own = [Grant { to: Grantee::of_owner(owner), may: Permission::FullControl }];
+    let own = [Grant::new(Grantee::of_owner(owner), Permission::FullControl)];
     let mut xml = Xml::new("AccessControlPolicy");
     xml.owner("Owner", owner).open("AccessControlList");
     for grant in grants.unwrap_or(&own) {
@@ -300,7 +295,7 @@ mod tests {
         let ann = || Grantee::User("ann".into());
         let acl = |all: &[(Grantee, Permission)]| {
             let all = all.iter().cloned();
-            Ok(Given::Acl(Some(all.map(|(to, may)| Grant { to, may }).collect())))
+            Ok(Given::Acl(Some(all.map(|(to, may)| Grant::new(to, may)).collect())))
         };
         let of_ann = Some("ann".to_owned());
         assert_eq!(given("x-amz-acl", "private", &None), Ok(Given::Acl(None)));
@@ -324,8 +319,8 @@ mod tests {
     #[test]
     fn a_user_with_the_name_of_the_owner_is_another_one() {
         let who = Who::User(OWNER.into(), 1);
-        assert!(!allows((None, &None), &who, Permission::Read, false));
-        let grants = [Grant { to: Grantee::Cluster, may: Permission::FullControl }];
-        assert!(!allows((Some(&grants), &None), &who, Permission::Read, false));
+        let caller = Identity { who: &who, added_after: None };
+        let grant = Grant::new(Grantee::Cluster, Permission::FullControl);
+        assert!(!grant.gives(caller, Permission::Read));
     }
 }

@@ -66,6 +66,9 @@ const OF_OBJECTS: [Row; 17] = [
     ("DELETE", "uploadId", "AbortMultipartUpload", ""),
 ];
 
+/// Removing or shortening what is kept in governance mode. A header asks for it.
+pub const BYPASS: &str = "BypassGovernanceRetention";
+
 /// The action of a request for a bucket or, with a key, for an object. `None`: no policy can name it.
 pub fn of(method: &Method, named: &str, of_object: bool, version: bool) -> Option<&'static str> {
     let method = if method == Method::HEAD { "GET" } else { method.as_str() };
@@ -84,7 +87,7 @@ pub fn all() -> impl Iterator<Item = (&'static str, bool)> {
     let names = |row: &Row| [row.2, row.3];
     let of_buckets = OF_BUCKETS.iter().flat_map(names).map(|name| (name, false));
     let of_objects = OF_OBJECTS.iter().flat_map(names).map(|name| (name, true));
-    of_buckets.chain(of_objects).filter(|(name, _)| !name.is_empty())
+    of_buckets.chain(of_objects).chain([(BYPASS, true)]).filter(|(name, _)| !name.is_empty())
 }
 
 /// Whether it only reads.

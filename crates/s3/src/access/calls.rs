@@ -1,6 +1,7 @@
 //! The requests that read and set a bucket's rules and ACLs.
 
-use super::acl::{self, Given, Grant, Owner};
+use super::acl::{self, Given, Grant, Grantee, Owner};
+use super::policy::Policy;
 use super::{Access, Block, Ownership, Rules, Wanted, key, policy};
 use crate::error::{Outcome, Refused};
 use crate::history::{alter, need_version};
@@ -89,6 +90,20 @@ fn knows(hub: &Hub) -> impl Fn(&str) -> bool + '_ {
     |name| hub.keys.rights(name, "").is_some()
 }
 
+fn number_of(hub: &Hub, user: &str) -> Option<u64> {
+    hub.keys.rights(user, "").map(|rights| rights.number)
+}
+
+/// Binds each grant to the user who has its name now.
+fn bound(hub: &Hub, mut grants: Option<Vec<Grant>>) -> Option<Vec<Grant>> {
+    for grant in grants.iter_mut().flatten() {
+        if let Grantee::User(name) = &grant.to {
+            grant.number = number_of(hub, name).unwrap_or_default();
+        }
+    }
+    grants
+}
+
 impl Rules {
     /// Refuses an ACL that the bucket does not take.
     fn take(&self, grants: Option<&[Grant]>) -> Outcome<()> {
@@ -108,10 +123,7 @@ impl Rules {
 /// Who owns a new object, and the ACL that its request gives it.
 pub async fn of_new_object(call: &Call) -> Outcome<(Owner, Option<Vec<Grant>>)> {
     let rules = Access::read(&call.hub, &call.bucket).await?.rules;
-    let writer = match &call.who {
-        Who::User(name, _) => Some(name.clone()),
-        Who::Cluster | Who::Anybody => None,
-    };
+    let writer = call.who.name().map(str::to_owned);
     let gives = call.header(CANNED) == Some(TO_OWNER);
     match rules.ownership {
         Some(Ownership::BucketOwnerEnforced | Ownership::BucketOwnerPreferred) if gives => {
@@ -124,7 +136,9 @@ pub async fn of_new_object(call: &Call) -> Outcome<(Owner, Option<Vec<Grant>>)> 
             Ok((None, None))
         }
         Given::Nothing => Ok((writer, None)),
-        Given::Acl(grants) => rules.take(grants.as_deref()).map(|()| (writer, grants)),
+        Given::Acl(grants) => {
+            rules.take(grants.as_deref()).map(|()| (writer, bound(&call.hub, grants)))
+        }
     }
 }
 
@@ -136,14 +150,22 @@ pub fn of_new_bucket(call: &Call) -> Outcome<Rules> {
         acl::of_headers(&call.head.headers, &None, false, &knows(&call.hub))?
     {
         rules.take(grants.as_deref())?;
-        rules.grants = grants;
+        rules.grants = bound(&call.hub, grants);
     }
     Ok(rules)
 }
 
 /// Gives a bucket that is made again the ACL of the new request.
 pub async fn renew(call: &Call, new: &Rules) -> Outcome<()> {
+    let access = Access::read(&call.hub, &call.bucket).await?;
+    if access.rules.grants == new.grants {
+        return Ok(());
+    }
+    access.need(call, Wanted { action: "PutBucketAcl", key: "", version: None }).await?;
     let set = |rules: &mut Rules| {
+        if new.grants.is_some() {
+            rules.take(new.grants.as_deref())?;
+        }
         rules.grants.clone_from(&new.grants);
         Ok(())
     };
@@ -155,7 +177,7 @@ fn given(call: &Call, list: Option<&Element>, owner: &Owner) -> Outcome<Option<V
     let knows = knows(&call.hub);
     let of_headers = acl::of_headers(&call.head.headers, owner, !call.key.is_empty(), &knows)?;
     match (of_headers, list) {
-        (Given::Acl(grants), None) => Ok(grants),
+        (Given::Acl(grants), None) => Ok(bound(&call.hub, grants)),
         (Given::Nothing, Some(list)) => {
             let (grants, named) = acl::of_document(list, &knows)?;
             let own = owner.as_deref().unwrap_or(crate::buckets::OWNER);
@@ -163,7 +185,7 @@ fn given(call: &Call, list: Option<&Element>, owner: &Owner) -> Outcome<Option<V
                 let message = format!("The owner is {own:?}, and an ACL cannot make it {other:?}.");
                 return Err(Refused::denied("AccessDenied", message));
             }
-            Ok(Some(grants))
+            Ok(bound(&call.hub, Some(grants)))
         }
         (Given::Nothing, None) => {
             let message = format!("There is no ACL, neither in {CANNED} nor in the body.");
@@ -219,13 +241,16 @@ pub async fn set_policy(call: &Call, body: Incoming, checked: Checked) -> Outcom
     let text = payload.whole(DOCUMENT_MAX).await?;
     let text = String::from_utf8(text.to_vec());
     let text = text.map_err(|_| policy::malformed("it is no text"))?;
-    let is_public = policy::read(&call.bucket, &text)?.iter().any(policy::Statement::is_public);
+    // The users that it names may have been added at another node a moment ago.
+    call.hub.keys.barrier().await?;
+    let policy = Policy::accept(&call.bucket, &text, |name| number_of(&call.hub, name))?;
+    let is_public = policy.statements().any(policy::Statement::is_public);
     let set = |rules: &mut Rules| {
         if is_public && rules.block.unwrap_or_default().policies {
             let message = "The bucket's public access block refuses policies for everybody.";
             return Err(Refused::denied("AccessDenied", message));
         }
-        rules.policy = Some(text.clone());
+        (rules.policy, rules.policy_number) = (Some(text.clone()), Some(policy.number));
         Ok(())
     };
     change(call, set).await?;
@@ -254,7 +279,7 @@ async fn remove(call: &Call, unset: impl Fn(&mut Rules)) -> Outcome<Response<Bod
 
 /// DeleteBucketPolicy.
 pub async fn remove_policy(call: &Call) -> Outcome<Response<Body>> {
-    remove(call, |rules| rules.policy = None).await
+    remove(call, |rules| (rules.policy, rules.policy_number) = (None, None)).await
 }
 
 /// GetBucketPolicyStatus: whether policy or ACL open the bucket to people whom they do not name.
@@ -262,8 +287,7 @@ pub async fn policy_status(call: &Call) -> Outcome<Response<Body>> {
     need_bucket(&call.hub, &call.bucket).await?;
     let access = Access::read(&call.hub, &call.bucket).await?;
     let by_acl = access.rules.grants.as_deref().is_some_and(acl::is_public);
-    let statements = access.statements.as_ref().map_err(Refused::clone)?;
-    let is_public = statements.iter().any(policy::Statement::is_public)
+    let is_public = access.policy()?.statements().any(policy::Statement::is_public)
         || by_acl && !access.block().ignores_acls;
     let mut xml = Xml::new("PolicyStatus");
     xml.value("IsPublic", is_public);

@@ -25,7 +25,7 @@ const KEYS: [&str; 22] = [
     REQUEST_TAG_KEYS,
     "s3:versionid",
     "s3:x-amz-acl",
-    "s3:x-amz-copy-source",
+    COPY_SOURCE,
     "s3:x-amz-grant-full-control",
     "s3:x-amz-grant-read",
     "s3:x-amz-grant-read-acp",
@@ -35,6 +35,8 @@ const KEYS: [&str; 22] = [
     "s3:x-amz-server-side-encryption",
     "s3:x-amz-storage-class",
 ];
+/// Its value is `BUCKET/KEY`, decoded, without a leading slash and without a version.
+pub const COPY_SOURCE: &str = "s3:x-amz-copy-source";
 /// Behind these stands the name of a tag, in which capitals count.
 pub const OBJECT_TAG: &str = "s3:existingobjecttag/";
 pub const REQUEST_TAG: &str = "s3:requestobjecttag/";
@@ -134,7 +136,7 @@ fn text(value: &Value) -> Option<String> {
 }
 
 impl Condition {
-    fn of(operator: &str, key: &str, values: Vec<String>) -> Outcome<Condition> {
+    fn of(operator: &str, key: &str, mut values: Vec<String>) -> Outcome<Condition> {
         let (many, name) = match operator.split_once(':') {
             Some(("ForAnyValue", name)) => (Some(Many::Any), name),
             Some(("ForAllValues", name)) => (Some(Many::All), name),
@@ -153,6 +155,9 @@ impl Condition {
             return Err(Refused::not_built(&format!("the key {key:?} in a Condition")));
         }
         let key = tag.map_or(lower, |tag| format!("{tag}{}", &key[tag.len()..]));
+        if key == COPY_SOURCE {
+            values.iter_mut().for_each(|value| *value = value.trim_start_matches('/').to_owned());
+        }
         for value in &values {
             if let Some(name) = unknown_variable(value) {
                 return Err(Refused::not_built(&format!("the variable {name:?} in a policy")));
@@ -183,7 +188,9 @@ impl Condition {
                 != self.negated
         };
         match (found.is_empty(), self.many) {
-            (true, many) => self.if_exists || self.negated || many == Some(Many::All),
+            // Set operators range over the request's values, whatever the operator says of each.
+            (true, Some(many)) => many == Many::All,
+            (true, None) => self.if_exists || self.negated,
             (false, Some(Many::All)) => found.iter().all(fits),
             (false, _) => found.iter().any(fits),
         }
@@ -222,12 +229,22 @@ impl Condition {
     pub fn is_narrow(&self) -> bool {
         let few = |value: &String| match self.how {
             How::Address => Network::of(value).is_some_and(|network| network.is_small()),
-            How::Text => true,
-            How::Pattern => !value.starts_with('*'),
+            How::Text => !value.contains("${"),
+            How::Pattern => !value.contains("${") && !value.contains(['*', '?']),
             _ => false,
         };
         let names = ["aws:sourceip", "aws:username"].contains(&&*self.key);
-        names && !self.negated && !self.if_exists && self.values.iter().all(few)
+        names && self.demands_value() && self.values.iter().all(few)
+    }
+
+    /// Returns whether it holds only for requests that have the key, with a value that it lists.
+    pub fn demands_value(&self) -> bool {
+        !self.negated && !self.if_exists && self.many != Some(Many::All) && self.how != How::Missing
+    }
+
+    /// Returns whether it names a version of a copy's source, which is never compared.
+    pub fn names_source_version(&self) -> bool {
+        self.key == COPY_SOURCE && self.values.iter().any(|value| value.contains("?versionId="))
     }
 }
 
@@ -324,6 +341,10 @@ mod tests {
             ("Null", "s3:prefix", json!("true"), false),
             ("ForAllValues:StringEquals", "s3:RequestObjectTagKeys", json!(["a"]), false),
             ("ForAnyValue:StringEquals", "s3:RequestObjectTagKeys", json!(["a"]), true),
+            ("ForAllValues:StringEquals", "s3:delimiter", json!("/"), true),
+            ("ForAllValues:StringNotEquals", "s3:delimiter", json!("/"), true),
+            ("ForAnyValue:StringEquals", "s3:delimiter", json!("/"), false),
+            ("ForAnyValue:StringNotEquals", "s3:delimiter", json!("/"), false),
         ] {
             let all = read(&json!({ operator: { key: &value } })).expect(operator);
             assert_eq!(all[0].holds(&facts), holds, "{operator} {key} {value}");

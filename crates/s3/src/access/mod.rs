@@ -10,31 +10,32 @@ mod acl;
 mod actions;
 mod calls;
 mod condition;
+mod facts;
+mod implied;
+mod json;
+mod judge;
 mod pattern;
 mod policy;
 
 pub use acl::{Grant, Owner};
+pub use actions::BYPASS;
 pub use calls::{
     Right, get_acl, get_block, get_ownership, get_policy, of_new_bucket, of_new_object,
     policy_status, remove_block, remove_ownership, remove_policy, renew, rights, set_acl,
     set_block, set_ownership, set_policy,
 };
+pub use implied::Property;
 
 use crate::error::{Outcome, Refused};
-use crate::history::find_version;
 use crate::hub::Hub;
-use crate::keyspace::{self as keys, Head};
+use crate::keyspace as keys;
 use crate::publish::find_bucket;
-use crate::query::Query;
 use crate::router::{Call, operation_in};
-use crate::tags::Tags;
-use crate::time;
-use crate::users::Who;
-use actions::Of;
+use crate::users::{Pin, Who};
 use http::{Method, StatusCode};
-use policy::{Asked, Statement};
+use judge::Judge;
+use policy::Policy;
 use serde::{Deserialize, Serialize};
-use synod_http::Caller;
 
 /// The name of the setting.
 const SETTING: &str = "access";
@@ -52,6 +53,9 @@ pub struct Rules {
     /// Its policy, as it was given.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     policy: Option<String>,
+    /// See [`Policy::number`]. `None`: the policy was stored without a check of its principals.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    policy_number: Option<u64>,
     /// Its ACL. `None`: the cluster has all rights.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     grants: Option<Vec<Grant>>,
@@ -89,6 +93,8 @@ enum Ownership {
 pub struct Verdict {
     pub allowed: bool,
     pub rule: String,
+    /// The object as it must stay for this to hold.
+    pin: Option<Pin>,
 }
 
 /// What is asked for: an action on a bucket, or on a version of an object.
@@ -103,8 +109,8 @@ pub struct Wanted<'a> {
 pub struct Access {
     bucket: String,
     rules: Rules,
-    /// Those of its policy; a newer node may have taken one that this node does not understand.
-    statements: Outcome<Vec<Statement>>,
+    /// A newer node may have taken a policy that this node does not understand.
+    policy: Outcome<Policy>,
     /// Of the record; 0: there is none.
     pub revision: i64,
 }
@@ -116,113 +122,57 @@ impl Access {
         let revision = pair.as_ref().map_or(0, |pair| pair.revision);
         let rules: Option<Rules> = pair.map(|pair| keys::decode(&pair)).transpose()?;
         let rules = rules.unwrap_or_default();
-        let statements = rules.policy.as_ref().map(|text| policy::read(bucket, text));
-        let statements = statements.unwrap_or_else(|| Ok(Vec::new()));
-        let statements = statements.map_err(|refused| Refused::internal(refused.message));
-        Ok(Access { bucket: bucket.to_owned(), rules, statements, revision })
+        let exists = |name: &str| hub.keys.rights(name, "").is_some();
+        let policy = match &rules.policy {
+            Some(text) => Policy::load(bucket, text, rules.policy_number, exists),
+            None => Ok(Policy::default()),
+        };
+        let policy = policy.map_err(|refused| Refused::internal(refused.message));
+        Ok(Access { bucket: bucket.to_owned(), rules, policy, revision })
+    }
+
+    fn policy(&self) -> Outcome<&Policy> {
+        self.policy.as_ref().map_err(Refused::clone)
     }
 
     /// Whether `who` may do what is wanted by a request like this.
     pub async fn verdict(&self, call: &Call, who: &Who, wanted: Wanted<'_>) -> Outcome<Verdict> {
-        let statements = self.statements.as_ref().map_err(Refused::clone)?;
-        let role = who.permit(&call.hub, &self.bucket, !actions::reads(wanted.action));
-        let asks_for_tags = statements.iter().any(Statement::asks_for_tags);
-        let object = match !wanted.key.is_empty() && (role.is_err() || asks_for_tags) {
-            true => find_version(&call.hub, &self.bucket, wanted.key, wanted.version).await?,
-            false => None,
-        };
-        let object = object.map(|found| found.head).filter(|head| !head.marker);
-        Ok(self.judge(statements, (call, who), wanted, role, object.as_ref()))
-    }
-
-    fn judge(
-        &self,
-        statements: &[Statement],
-        (call, who): (&Call, &Who),
-        wanted: Wanted<'_>,
-        role: Outcome<String>,
-        object: Option<&Head>,
-    ) -> Verdict {
-        let Wanted { action, key, .. } = wanted;
-        let resource = match key {
-            "" => self.bucket.clone(),
-            key => format!("{}/{key}", self.bucket),
-        };
-        let facts = |key: &str| facts(call, who, key, object.map(|head| &head.tags));
-        let asked = Asked { who, action, resource: &resource, facts: &facts };
-        let fits = |allows: bool, restricted: bool| {
-            let counts =
-                |one: &&Statement| one.allows == allows && !(restricted && one.is_public());
-            statements.iter().filter(counts).find(|one| one.fits(&asked))
-        };
-        if let Some(one) = fits(false, false) {
-            let rule =
-                format!("the bucket's policy denies s3:{action} by its statement {}", one.name);
-            return Verdict { allowed: false, rule };
-        }
-        let role = match role {
-            Ok(rule) => return Verdict { allowed: true, rule },
-            Err(refused) => refused.message,
-        };
-        // Who may not list is not told what is missing.
-        if object.is_none()
-            && !key.is_empty()
-            && ["GetObject", "GetObjectVersion"].contains(&action)
-        {
-            let list = Wanted { action: "ListBucket", key: "", version: None };
-            let role = Err(Refused::denied("AccessDenied", role));
-            return self.judge(statements, (call, who), list, role, None);
-        }
-        let restricted = self.block().restricts && *who == Who::Anybody;
-        if let Some(one) = fits(true, restricted) {
-            let rule = format!("the bucket's policy allows it by its statement {}", one.name);
-            return Verdict { allowed: true, rule };
-        }
-        match self.by_acl(who, action, object) {
-            Some(rule) => Verdict { allowed: true, rule: rule.to_owned() },
-            None => {
-                let rule = match who {
-                    Who::Anybody => {
-                        "neither the bucket's policy nor an ACL allows it without a signature"
-                            .into()
-                    }
-                    _ => format!("{role} Nor does the bucket's policy or an ACL allow it"),
-                };
-                Verdict { allowed: false, rule }
-            }
-        }
-    }
-
-    fn by_acl(&self, who: &Who, action: &str, object: Option<&Head>) -> Option<&'static str> {
-        if self.rules.ownership == Some(Ownership::BucketOwnerEnforced) {
-            return None;
-        }
-        let (of, permission) = actions::permission(action)?;
-        let (acl, rule) = match of {
-            Of::Bucket => ((self.rules.grants.as_deref(), &None), "the bucket's ACL allows it"),
-            Of::Object => {
-                let head = object?;
-                ((head.acl.as_deref(), &head.owner), "the object's ACL allows it")
-            }
-        };
-        acl::allows(acl, who, permission, self.block().ignores_acls).then_some(rule)
+        Ok(Judge::new(self, call, who, wanted).await?.verdict())
     }
 
     fn block(&self) -> Block {
         self.rules.block.unwrap_or_default()
     }
 
-    /// Refuses what no rule allows, or one denies.
-    pub async fn need(&self, call: &Call, wanted: Wanted<'_>) -> Outcome<()> {
-        // Most buckets have no policy, and most requests are made by who may do everything.
-        let has_none = self.statements.as_ref().is_ok_and(Vec::is_empty);
-        let is_free = OF_POLICIES.contains(&wanted.action) && call.who.is_root(&call.hub);
-        if has_none && call.who == Who::Cluster || is_free {
+    /// Most buckets have no policy, and most requests are made by who may do everything.
+    fn is_unrestricted(&self, call: &Call) -> bool {
+        self.rules.policy.is_none() && call.who == Who::Cluster
+    }
+
+    /// Refuses a request that may not give this property to the object that it creates.
+    pub async fn need_property(&self, call: &Call, property: &Property) -> Outcome<()> {
+        if self.is_unrestricted(call) {
             return Ok(());
+        }
+        let wanted = Wanted { action: property.action, key: &call.key, version: None };
+        let verdict = Judge::new(self, call, &call.who, wanted).await?.of_property(property);
+        if verdict.allowed {
+            return Ok(());
+        }
+        let (action, rule) = (property.action, capital(&verdict.rule));
+        Err(Refused::denied("AccessDenied", format!("The request also needs s3:{action}. {rule}.")))
+    }
+
+    /// Refuses what no rule allows, or one denies. Returns the object on which the permission
+    /// depends, if there is one.
+    pub async fn need(&self, call: &Call, wanted: Wanted<'_>) -> Outcome<Option<Pin>> {
+        let is_free = OF_POLICIES.contains(&wanted.action) && call.who.is_root(&call.hub);
+        if self.is_unrestricted(call) || is_free {
+            return Ok(None);
         }
         let verdict = self.verdict(call, &call.who, wanted).await?;
         if verdict.allowed {
-            return Ok(());
+            return Ok(verdict.pin);
         }
         let is_new = wanted.action == "CreateBucket";
         match find_bucket(&call.hub, &self.bucket).await {
@@ -271,55 +221,22 @@ pub async fn admit(mut call: Call) -> Outcome<Call> {
     let access = Access::read(&call.hub, &call.bucket).await?;
     let reads = call.head.method == Method::GET || call.head.method == Method::HEAD;
     let many = operation_in(&call.head.method, &call.query) == "delete" && call.key.is_empty();
+    let mut pins = Vec::new();
     match wanted(&call) {
-        Some(wanted) => access.need(&call, wanted).await?,
+        Some(wanted) => {
+            pins.extend(access.need(&call, wanted).await?);
+            implied::check(&access, &call, wanted).await?;
+        }
         // There each object is judged by itself.
         None if many => {}
         None => drop(call.who.permit(&call.hub, &call.bucket, !reads)?),
     }
     let revision = (!reads).then_some(access.revision);
-    call.hub = call.who.limit(call.hub, &call.bucket, revision);
+    call.hub = call.who.limit_pinned(call.hub, &call.bucket, revision, pins);
     Ok(call)
 }
 
-/// What is known of a request, by the name that conditions have for it.
-fn facts(call: &Call, who: &Who, key: &str, tags: Option<&Tags>) -> Vec<String> {
-    let caller = call.head.extensions.get::<Caller>();
-    let header = |name: &str| call.header(name).map(str::to_owned);
-    let query = |name: &str| call.query.get(name).map(str::to_owned);
-    let new_tags = || Query::read(call.header("x-amz-tagging")?).ok().map(|tags| tags.0);
-    let found = match key {
-        "aws:currenttime" => Some(time::iso(time::now())),
-        "aws:epochtime" => Some((time::now() / 1_000).to_string()),
-        "aws:referer" => header("referer"),
-        "aws:securetransport" => caller.map(|caller| caller.encrypted.to_string()),
-        "aws:sourceip" => caller.map(|caller| caller.address.ip().to_canonical().to_string()),
-        "aws:useragent" => header("user-agent"),
-        "aws:username" => match who {
-            Who::User(name, _) => Some(name.clone()),
-            Who::Cluster | Who::Anybody => None,
-        },
-        "s3:versionid" => query("versionId"),
-        condition::REQUEST_TAG_KEYS => {
-            return new_tags().into_iter().flatten().map(|(name, _)| name).collect();
-        }
-        key => match (
-            key.strip_prefix(condition::OBJECT_TAG),
-            key.strip_prefix(condition::REQUEST_TAG),
-        ) {
-            (Some(name), _) => tags.and_then(|tags| tags.get(name).cloned()),
-            (_, Some(name)) => {
-                let tags = new_tags().unwrap_or_default();
-                tags.into_iter().find(|(known, _)| known == name).map(|(_, value)| value)
-            }
-            _ => {
-                let name = key.strip_prefix("s3:").unwrap_or_default();
-                if name.starts_with("x-amz-") { header(name) } else { query(name) }
-            }
-        },
-    };
-    found.into_iter().collect()
-}
-
+#[cfg(test)]
+mod evaluation_tests;
 #[cfg(test)]
 mod tests;

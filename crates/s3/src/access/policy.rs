@@ -1,13 +1,15 @@
 //! A bucket's policy: who may do what with which objects, and who may not.
 //!
 //! **Invariant**: a policy that says more than is obeyed here is refused, never kept: a rule that
-//! somebody relies on and nobody heeds is worse than none.
+//! somebody relies on and nobody heeds is worse than none. A stored policy that would be
+//! refused today still loads, and where its meaning is in doubt it denies more and allows less.
 
 use super::actions;
 use super::condition::{self, Condition, Facts, OBJECT_TAG, REQUEST_TAG};
+use super::json::Json;
 use super::pattern::{is_like, is_like_for, unknown_variable};
 use crate::error::{Outcome, Refused};
-use crate::users::Who;
+use crate::users::Identity;
 use serde_json::Value;
 
 const FIELDS: [&str; 9] = [
@@ -21,6 +23,10 @@ const FIELDS: [&str; 9] = [
     "NotResource",
     "Condition",
 ];
+/// The version of the policy language that has variables, and the one before it.
+const VERSIONS: [&str; 2] = ["2012-10-17", "2008-10-17"];
+/// How often a stored policy may repeat one key. Each repetition is one more reading to evaluate.
+const READINGS_MAX: usize = 16;
 const ARN: &str = "arn:aws:s3:::";
 /// Names of users are behind it, and behind the account's number and this kind.
 const IAM: &str = "arn:aws:iam::";
@@ -47,11 +53,14 @@ pub struct Statement {
     /// `BUCKET` or `BUCKET/KEY`, as patterns.
     resources: Vec<String>,
     conditions: Vec<Condition>,
+    /// It denies something to a principal that is no user, so it binds all callers but root.
+    binds_all: bool,
 }
 
 /// What somebody asks for.
 pub struct Asked<'a> {
-    pub who: &'a Who,
+    pub caller: Identity<'a>,
+    pub is_root: bool,
     pub action: &'a str,
     /// `BUCKET` or `BUCKET/KEY`.
     pub resource: &'a str,
@@ -192,24 +201,72 @@ impl Statement {
             names_resources,
             resources,
             conditions,
+            binds_all: false,
         })
     }
 
-    /// Whether it is about this.
-    pub fn fits(&self, asked: &Asked<'_>) -> bool {
-        let user = match asked.who {
-            Who::User(user, _) => Some(user.as_str()),
-            Who::Cluster | Who::Anybody => None,
-        };
+    /// Returns whether it is about this request. `number`: see [`Policy::number`].
+    fn fits(&self, asked: &Asked<'_>, number: u64) -> bool {
+        let user = asked.caller.who.name();
         let is_meant = |one: &Principal| match one {
             Principal::Everybody => true,
-            Principal::User(name) => user == Some(name),
+            // A later user of the name inherits what is denied, and neither grants nor exemptions.
+            Principal::User(name) if !self.allows && self.names_principals => user == Some(name),
+            Principal::User(name) => asked.caller.is(name, number),
         };
         self.actions.contains(&asked.action)
-            && self.principals.iter().any(is_meant) == self.names_principals
+            && (self.principals.iter().any(is_meant) == self.names_principals
+                || self.binds_all && !asked.is_root)
             && self.resources.iter().any(|one| is_like_for(one, asked.resource, user))
                 == self.names_resources
             && self.conditions.iter().all(|one| one.holds(asked.facts))
+    }
+
+    fn users(&self) -> impl Iterator<Item = &str> {
+        self.principals.iter().filter_map(|one| match one {
+            Principal::User(name) => Some(name.as_str()),
+            Principal::Everybody => None,
+        })
+    }
+
+    /// Refuses what could be read, but would not be obeyed.
+    fn check(&self) -> Outcome<()> {
+        if self.resources.is_empty() {
+            return Err(malformed("a statement has no Resource"));
+        }
+        if self.conditions.iter().any(Condition::names_source_version) {
+            return Err(Refused::not_built("conditions on the version of a copy's source"));
+        }
+        Ok(())
+    }
+
+    /// Makes a Deny bind somebody even though it names a user that does not exist.
+    fn fail_closed(&mut self, exists: &impl Fn(&str) -> bool) {
+        if self.allows || !self.names_principals {
+            return;
+        }
+        for principal in &mut self.principals {
+            let Principal::User(name) = principal else { continue };
+            if exists(name) {
+                continue;
+            }
+            // In IAM, `user/staff/ann` is the user `ann` with a path.
+            match name.rsplit_once('/').map(|(_, last)| last).filter(|last| exists(last)) {
+                Some(last) => *name = last.to_owned(),
+                None => {
+                    self.binds_all = true;
+                    self.name += &format!(", which binds all but root because {name:?} is no user");
+                }
+            }
+        }
+    }
+
+    /// Returns whether it holds only for certain values of a condition key. The keys of tags go on
+    /// with a name.
+    pub fn demands(&self, key: &str) -> bool {
+        let of_tags = key == REQUEST_TAG.trim_end_matches('/');
+        let is_key = |one: &Condition| one.key == key || of_tags && one.key.starts_with(key);
+        self.conditions.iter().any(|one| is_key(one) && one.demands_value())
     }
 
     /// Whether it allows something to people whom it does not name.
@@ -225,9 +282,110 @@ impl Statement {
     }
 }
 
-/// Reads a bucket's policy.
-pub fn read(bucket: &str, text: &str) -> Outcome<Vec<Statement>> {
-    let document: Value = serde_json::from_str(text).map_err(|e| malformed(&e.to_string()))?;
+/// A bucket's policy, ready to evaluate. The default has no statements.
+#[derive(Default)]
+pub struct Policy {
+    /// One list of statements, or for a stored policy with repeated keys one for each occurrence.
+    /// A request is denied if any reading denies it, and allowed only if all readings allow it.
+    readings: Vec<Vec<Statement>>,
+    /// The highest user number among its principals when it was set.
+    pub number: u64,
+}
+
+impl Policy {
+    /// Reads a policy that a client wants to set. `number_of` looks up a user's number.
+    pub fn accept(
+        bucket: &str,
+        text: &str,
+        number_of: impl Fn(&str) -> Option<u64>,
+    ) -> Outcome<Policy> {
+        let json = parse(text)?;
+        if let Some((_, key)) = json.most_repeated() {
+            return Err(malformed(&format!("the key {key:?} occurs twice in one object")));
+        }
+        let document = json.reading(0);
+        let statements = read(bucket, &document)?;
+        check_document(&document)?;
+        statements.iter().try_for_each(Statement::check)?;
+        let mut number = 0;
+        for name in statements.iter().flat_map(Statement::users) {
+            let unknown = format!(
+                "the principal {name:?} is no user of the cluster (accounts and paths are not supported)"
+            );
+            number = number.max(number_of(name).ok_or_else(|| malformed(&unknown))?);
+        }
+        Ok(Policy { readings: vec![statements], number })
+    }
+
+    /// Reads a stored policy. Without a `number`, nobody has checked its principals.
+    pub fn load(
+        bucket: &str,
+        text: &str,
+        number: Option<u64>,
+        exists: impl Fn(&str) -> bool,
+    ) -> Outcome<Policy> {
+        let json = parse(text)?;
+        let (count, key) = json.most_repeated().unwrap_or((1, ""));
+        if count > READINGS_MAX {
+            return Err(malformed(&format!("the key {key:?} occurs {count} times in one object")));
+        }
+        let readings = (0..count).map(|occurrence| read(bucket, &json.reading(occurrence)));
+        let mut readings = readings.collect::<Outcome<Vec<_>>>()?;
+        if number.is_none() {
+            readings.iter_mut().flatten().for_each(|one| one.fail_closed(&exists));
+        }
+        Ok(Policy { readings, number: number.unwrap_or_default() })
+    }
+
+    /// Returns the statements of all readings.
+    pub fn statements(&self) -> impl Iterator<Item = &Statement> {
+        self.readings.iter().flatten()
+    }
+
+    /// Returns a statement that denies the request.
+    pub fn denial(&self, asked: &Asked<'_>) -> Option<&Statement> {
+        self.statements().find(|one| !one.allows && one.fits(asked, self.number))
+    }
+
+    /// Returns a statement that allows the request, among those that count.
+    pub fn permission(
+        &self,
+        asked: &Asked<'_>,
+        counts: impl Fn(&Statement) -> bool,
+    ) -> Option<&Statement> {
+        let allows = |one: &&Statement| one.allows && counts(one) && one.fits(asked, self.number);
+        let each = self.readings.iter().map(|statements| statements.iter().find(allows));
+        each.reduce(Option::and).flatten()
+    }
+}
+
+fn parse(text: &str) -> Outcome<Json> {
+    serde_json::from_str(text).map_err(|e| malformed(&e.to_string()))
+}
+
+/// Refuses a document that means something else at AWS than it would here.
+fn check_document(document: &Value) -> Outcome<()> {
+    let [current, first] = VERSIONS;
+    let version = document.get("Version").map_or(Some(first), Value::as_str);
+    if !version.is_some_and(|version| VERSIONS.contains(&version)) {
+        return Err(malformed(&format!("its Version is neither {current} nor {first}")));
+    }
+    if version != Some(current) && document["Statement"].to_string().contains("${") {
+        return Err(malformed(&format!("variables need the Version {current}")));
+    }
+    let statements = &document["Statement"];
+    let statements = statements.as_array().map_or(std::slice::from_ref(statements), Vec::as_slice);
+    let allowed = statements.iter().filter(|one| one["Effect"] == "Allow");
+    for pattern in allowed.filter_map(|one| texts(&one["Action"])).flatten() {
+        if meant(&pattern)? == [(actions::BYPASS, true)] {
+            let what = format!("policies that allow s3:{}, which needs root,", actions::BYPASS);
+            return Err(Refused::not_built(&what));
+        }
+    }
+    Ok(())
+}
+
+fn read(bucket: &str, document: &Value) -> Outcome<Vec<Statement>> {
     if let Some(name) = document.as_object().and_then(|fields| {
         fields.keys().find(|name| !["Version", "Id", "Statement"].contains(&name.as_str()))
     }) {
@@ -245,6 +403,7 @@ pub fn read(bucket: &str, text: &str) -> Outcome<Vec<Statement>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::users::Who;
     use serde_json::json;
 
     fn with(change: Value) -> Outcome<Vec<Statement>> {
@@ -255,7 +414,7 @@ mod tests {
             fields.remove(name.trim_start_matches("Not"));
             fields.insert(name.clone(), value.clone());
         }
-        read("b", &json!({"Version": "2012-10-17", "Statement": one}).to_string())
+        read("b", &json!({"Version": "2012-10-17", "Statement": one}))
     }
 
     #[test]
@@ -269,8 +428,9 @@ mod tests {
                 "aws:username" if !user.is_empty() => vec![user.to_owned()],
                 _ => Vec::new(),
             };
-            let asked = Asked { who: &who, action, resource, facts: &facts };
-            with(change).expect("a policy")[0].fits(&asked)
+            let caller = Identity { who: &who, added_after: None };
+            let asked = Asked { caller, is_root: false, action, resource, facts: &facts };
+            with(change).expect("a policy")[0].fits(&asked, 0)
         };
         let none = || json!({});
         assert!(fits(none(), "ann", "GetObject", "b/home/ann/x"));
@@ -316,6 +476,10 @@ mod tests {
         assert!(everybody(json!({})));
         assert!(everybody(json!({"IpAddress": {"aws:SourceIp": "0.0.0.0/0"}})));
         assert!(everybody(json!({"StringLike": {"aws:Referer": "http://x/*"}})));
+        assert!(everybody(json!({"ForAllValues:StringEquals": {"aws:username": "ann"}})));
+        assert!(everybody(json!({"StringLike": {"aws:username": "?*"}})));
+        assert!(everybody(json!({"StringEquals": {"aws:username": "${aws:username}"}})));
+        assert!(!everybody(json!({"ForAnyValue:StringEquals": {"aws:username": "ann"}})));
         assert!(!everybody(json!({"IpAddress": {"aws:SourceIp": "10.0.0.0/32"}})));
         assert!(!with(json!({})).expect("a policy")[0].is_public());
     }

@@ -6,7 +6,7 @@ const OPEN: &str = r#"{"Version":"2012-10-17","Statement":[{"Sid":"Everybody","E
     "Principal":"*","Action":["s3:GetObject"],"Resource":["arn:aws:s3:::b/shown/*"]}]}"#;
 
 /// Nodes with the user `ann`, who has no role, and her key pair.
-async fn with_ann() -> (Nodes, Access) {
+pub(super) async fn with_ann() -> (Nodes, Access) {
     let nodes = Nodes::start().await;
     nodes.keys.allow("ann", "", Some(Rights { number: 5, ..Rights::default() }));
     let (status, _, words) = nodes.told("GET", "/?synod-key=ann", &[], "").await;
@@ -15,10 +15,10 @@ async fn with_ann() -> (Nodes, Access) {
 }
 
 /// Method, path, headers, body, and the status that must come.
-type Case<'a> = (&'a str, &'a str, &'a [(&'a str, &'a str)], &'a str, u16);
+pub(super) type Case<'a> = (&'a str, &'a str, &'a [(&'a str, &'a str)], &'a str, u16);
 
 /// Asks as somebody else.
-async fn by(nodes: &mut Nodes, access: &Access, cases: &[Case<'_>]) {
+pub(super) async fn by(nodes: &mut Nodes, access: &Access, cases: &[Case<'_>]) {
     let own = std::mem::replace(&mut nodes.access, access.clone());
     for (method, path, headers, body, status) in cases {
         let (found, _, words) = nodes.told(method, path, headers, body).await;
@@ -127,7 +127,7 @@ async fn grants_let_users_do_what_no_role_allows() {
     nodes
         .all_tell(&[
             ("GET", "/b/y?acl=", "", 200, "<Owner><ID>ann</ID>"),
-            ("GET", "/b/x", "", 404, "NoSuchKey"),
+            ("GET", "/b/x", "", 200, "data"),
         ])
         .await;
     // Whose objects they are is up to the bucket.

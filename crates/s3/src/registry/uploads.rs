@@ -148,6 +148,7 @@ pub async fn begin(call: Call, name: &str, body: Incoming) -> Outcome<Response<B
         tags: BTreeMap::new(),
         kept: keys::Kept::default(),
         owner: None,
+        owner_number: 0,
         acl: None,
     };
     let mut change = Change::default();

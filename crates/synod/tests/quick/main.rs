@@ -8,6 +8,7 @@ mod logs;
 mod manual;
 mod moves;
 mod mutations;
+mod object_keys;
 mod older;
 mod pages;
 mod python;

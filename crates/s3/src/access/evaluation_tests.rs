@@ -1,0 +1,268 @@
+//! Implied actions, refused and stored policies, owners, presigned headers and rotation.
+
+use super::tests::{by, with_ann};
+use crate::keyspace::Change;
+use crate::test_nodes::Nodes;
+use crate::{Access, Rights, presign, time};
+use serde_json::{Value, json};
+
+const NONE: &[(&str, &str)] = &[];
+const PUBLIC: &[(&str, &str)] = &[("x-amz-acl", "public-read")];
+const WRITER: Rights = Rights { number: 5, read: true, write: true, all: false };
+
+fn statement(effect: &str, who: &str, actions: &[&str]) -> Value {
+    json!({"Effect": effect, "Principal": {"AWS": who}, "Action": actions, "Resource": "arn:aws:s3:::b/*"})
+}
+
+fn with_condition(mut statement: Value, condition: Value) -> Value {
+    statement["Condition"] = condition;
+    statement
+}
+
+fn document(statements: &[Value]) -> String {
+    json!({"Version": "2012-10-17", "Statement": statements}).to_string()
+}
+
+async fn set_policy(nodes: &Nodes, statements: &[Value]) {
+    nodes.all_tell(&[("PUT", "/b?policy=", &document(statements), 204, "")]).await;
+}
+
+/// Stores a policy unchecked, as a record of the first format.
+fn store_policy(nodes: &Nodes, text: &str) {
+    let mut change = Change::default();
+    change.put(super::key("b"), &json!({ "policy": text }));
+    assert!(nodes.keys.made(change));
+}
+
+async fn pair_of(nodes: &Nodes, user: &str) -> Access {
+    let (_, _, text) = nodes.told("GET", &format!("/?synod-key={user}"), &[], "").await;
+    serde_json::from_str(&text).expect("a pair")
+}
+
+fn url(nodes: &Nodes, access: &Access, method: &str, path: &str, more: &[(&str, &str)]) -> String {
+    let (host, method) = (nodes.serving[0].addresses[0].to_string(), method.parse());
+    presign(access, &method.expect("a method"), &host, path, more, time::now() / 1_000, 600)
+}
+
+async fn enable_lock(nodes: &Nodes) {
+    let versions = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+    let lock = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled></ObjectLockConfiguration>";
+    nodes
+        .all_tell(&[
+            ("PUT", "/b?versioning=", versions, 200, ""),
+            ("PUT", "/b?object-lock=", lock, 200, ""),
+        ])
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn headers_need_the_actions_that_they_imply() {
+    let (mut nodes, ann) = with_ann().await;
+    enable_lock(&nodes).await;
+    nodes.put("/b/source", b"data").await;
+    let retention = [
+        ("x-amz-object-lock-mode", "COMPLIANCE"),
+        ("x-amz-object-lock-retain-until-date", "2099-01-01T00:00:00Z"),
+    ];
+    let cases: [(&str, &[(&str, &str)]); 5] = [
+        ("s3:PutObjectAcl", PUBLIC),
+        ("s3:PutObjectAcl", &[("x-amz-grant-read", "id=ann")]),
+        ("s3:PutObjectTagging", &[("x-amz-tagging", "a=b")]),
+        ("s3:PutObjectRetention", &retention),
+        ("s3:PutObjectLegalHold", &[("x-amz-object-lock-legal-hold", "ON")]),
+    ];
+    let copy = [("x-amz-copy-source", "b/source"), ("x-amz-tagging-directive", "REPLACE")];
+    let plain = statement("Allow", "ann", &["s3:PutObject", "s3:GetObject"]);
+    for (action, headers) in cases {
+        let copies = [headers, &copy].concat();
+        let all = statement("Allow", "ann", &["s3:*"]);
+        for (statements, status) in [
+            (vec![plain.clone()], 403),
+            (vec![all, statement("Deny", "*", &[action])], 403),
+            (vec![plain.clone(), statement("Allow", "ann", &[action])], 200),
+        ] {
+            set_policy(&nodes, &statements).await;
+            let requests = [
+                ("PUT", "/b/x", NONE, "", 200),
+                ("PUT", "/b/x", headers, "", status),
+                ("POST", "/b/x?uploads=", headers, "", status),
+                ("PUT", "/b/x", &copies, "", status),
+            ];
+            by(&mut nodes, &ann, &requests).await;
+        }
+    }
+    // Tags that a copy takes from its source count, too.
+    assert_eq!(nodes.told("PUT", "/b/source", &[("x-amz-tagging", "a=b")], "").await.0, 200);
+    set_policy(&nodes, &[plain]).await;
+    by(&mut nodes, &ann, &[("PUT", "/b/x", &copy[..1], "", 403), ("PUT", "/b/x", &copy, "", 200)])
+        .await;
+    // A statement that demands one ACL allows that ACL.
+    let condition = json!({"StringEquals": {"s3:x-amz-acl": "public-read"}});
+    set_policy(&nodes, &[with_condition(statement("Allow", "ann", &["s3:PutObject"]), condition)])
+        .await;
+    let compares = [PUBLIC[0], ("if-match", "\"0\"")];
+    by(
+        &mut nodes,
+        &ann,
+        &[("PUT", "/b/y", PUBLIC, "", 200), ("PUT", "/b/source", &compares, "", 403)],
+    )
+    .await;
+    set_policy(&nodes, &[statement("Deny", "*", &["s3:BypassGovernanceRetention"])]).await;
+    let bypass = [("x-amz-bypass-governance-retention", "true")];
+    assert_eq!(nodes.told("DELETE", "/b/y?versionId=null", &bypass, "").await.0, 403);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn creating_a_bucket_again_obeys_its_rules() {
+    let nodes = Nodes::start().await;
+    assert_eq!(nodes.told("PUT", "/new", PUBLIC, "").await.0, 200);
+    assert_eq!(nodes.told("PUT", "/new", NONE, "").await.0, 200);
+    let block = "<PublicAccessBlockConfiguration><BlockPublicAcls>true</BlockPublicAcls></PublicAccessBlockConfiguration>";
+    nodes.all_tell(&[("PUT", "/new?publicAccessBlock=", block, 200, "")]).await;
+    assert_eq!(nodes.told("PUT", "/new", PUBLIC, "").await.0, 403);
+    assert_eq!(nodes.bare("GET", "/new", NONE, b"").await.0, 403);
+}
+
+const TWO_BLOCKS: &str = r#"{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Principal":"*",
+    "Action":"s3:GetObject","Resource":"arn:aws:s3:::b/*","Condition":{
+    "StringLike":{"aws:Referer":"https://shop/*"},"StringLike":{"aws:UserAgent":"*"}}}]}"#;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_policy_that_cannot_be_obeyed_is_refused_and_a_stored_one_fails_closed() {
+    let (mut nodes, ann) = with_ann().await;
+    nodes.keys.allow("ann", "b", Some(WRITER));
+    nodes.keys.allow("bob", "b", Some(Rights { number: 6, ..WRITER }));
+    let bob = pair_of(&nodes, "bob").await;
+    nodes.put("/b/x", b"data").await;
+    for (who, of_bob) in
+        [("111122223333", 403), ("arn:aws:iam::1:user/staff/ann", 200), ("anm", 403)]
+    {
+        let text = document(&[statement("Deny", who, &["s3:GetObject"])]);
+        nodes.all_tell(&[("PUT", "/b?policy=", &text, 400, "is no user")]).await;
+        store_policy(&nodes, &text);
+        by(&mut nodes, &ann, &[("GET", "/b/x", NONE, "", 403), ("GET", "/b", NONE, "", 200)]).await;
+        by(&mut nodes, &bob, &[("GET", "/b/x", NONE, "", of_bob)]).await;
+        nodes.all_tell(&[("GET", "/b/x", "", 200, "data")]).await;
+    }
+    let variable = statement("Allow", "ann", &["s3:GetObject"])
+        .to_string()
+        .replace("b/*", "b/${aws:username}");
+    let bypass = document(&[statement("Allow", "ann", &["s3:BypassGovernanceRetention"])]);
+    nodes
+        .all_tell(&[
+            ("PUT", "/b?policy=", TWO_BLOCKS, 400, "occurs twice"),
+            ("PUT", "/b?policy=", &format!("{{\"Statement\":{variable}}}"), 400, "Version"),
+            ("PUT", "/b?policy=", &bypass, 501, "needs root"),
+        ])
+        .await;
+    store_policy(&nodes, TWO_BLOCKS);
+    let headers = [("user-agent", "curl"), ("referer", "https://shop/cart")];
+    assert_eq!(nodes.bare("GET", "/b/x", &headers[..1], b"").await.0, 403);
+    assert_eq!(nodes.bare("GET", "/b/x", &headers, b"").await.0, 200);
+    // Deleting a user whom a checked policy denies something locks nobody else out.
+    set_policy(&nodes, &[statement("Deny", "ann", &["s3:GetObject"])]).await;
+    nodes.keys.allow("ann", "", None);
+    by(&mut nodes, &bob, &[("GET", "/b/x", NONE, "", 200)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_source_is_judged_however_it_is_spelled() {
+    let nodes = Nodes::start().await;
+    nodes.put("/b/secret/a", b"data").await;
+    nodes.put("/b/open", b"data").await;
+    for pattern in ["b/secret/*", "/b/secret/*", "b/secret/a"] {
+        let condition = json!({"StringLike": {"s3:x-amz-copy-source": pattern}});
+        set_policy(&nodes, &[with_condition(statement("Deny", "*", &["s3:PutObject"]), condition)])
+            .await;
+        for (source, status) in [
+            ("b/secret/a", 403),
+            ("/b/secret/a", 403),
+            ("%2Fb%2F%73ecret/a", 403),
+            ("b/secret/a?versionId=null", 403),
+            ("/b/open", 200),
+        ] {
+            let found = nodes.told("PUT", "/b/x", &[("x-amz-copy-source", source)], "").await.0;
+            assert_eq!(found, status, "{pattern} {source}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_grant_leaves_objects_of_others_alone() {
+    let (mut nodes, ann) = with_ann().await;
+    nodes.put("/b/x", b"data").await;
+    let (_, _, begun) = nodes.told("POST", "/b/new?uploads=", NONE, "").await;
+    let upload = format!("/b/new?uploadId={}", crate::test_nodes::inner(&begun, "UploadId"));
+    assert_eq!(nodes.told("PUT", "/b?acl=", &[("x-amz-grant-write", "id=ann")], "").await.0, 200);
+    let both = "<Delete><Object><Key>x</Key></Object><Object><Key>z</Key></Object></Delete>";
+    let requests = [
+        ("PUT", "/b/x", NONE, "mine", 403),
+        ("DELETE", "/b/x", NONE, "", 403),
+        ("POST", "/b/x?uploads=", NONE, "", 403),
+        ("DELETE", &upload, NONE, "", 403),
+        ("PUT", "/b/y", NONE, "one", 200),
+        ("PUT", "/b/y", NONE, "two", 200),
+        ("DELETE", "/b/y", NONE, "", 204),
+        ("PUT", "/b/z", NONE, "", 200),
+        ("POST", "/b?delete=", NONE, both, 200),
+    ];
+    by(&mut nodes, &ann, &requests).await;
+    nodes.all_tell(&[("GET", "/b/x", "", 200, "data"), ("GET", "/b/z", "", 404, "")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn headers_in_a_presigned_url_are_obeyed_and_authorized() {
+    let nodes = Nodes::start().await;
+    enable_lock(&nodes).await;
+    let more = [
+        PUBLIC[0],
+        ("x-amz-meta-color", "blue"),
+        ("x-amz-object-lock-legal-hold", "ON"),
+        ("x-amz-checksum-crc32", "AAAAAA=="),
+        ("x-amz-sdk-checksum-algorithm", "CRC32"),
+    ];
+    let put = url(&nodes, &nodes.access, "PUT", "/b/x", &more);
+    assert_eq!(nodes.bare("PUT", &put, NONE, b"data").await.0, 200);
+    let (status, headers, _) = nodes.bare("GET", "/b/x", NONE, b"").await;
+    assert_eq!(status, 200);
+    assert_eq!(headers["x-amz-meta-color"], "blue");
+    assert_eq!(headers["x-amz-object-lock-legal-hold"], "ON");
+    assert_eq!(nodes.bare("PUT", &format!("{put}&x-amz-meta-a=b"), NONE, b"").await.0, 403);
+    set_policy(&nodes, &[statement("Deny", "*", &["s3:PutObjectAcl"])]).await;
+    assert_eq!(nodes.bare("PUT", &put, NONE, b"data").await.0, 403);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_owner_loses_the_object_with_the_right_to_write_it() {
+    let (mut nodes, ann) = with_ann().await;
+    nodes.keys.allow("ann", "b", Some(WRITER));
+    let own = [("x-amz-grant-full-control", "id=ann")];
+    by(&mut nodes, &ann, &[("PUT", "/b/x", NONE, "", 200), ("PUT", "/b/y", &own, "", 200)]).await;
+    nodes.keys.allow("ann", "b", Some(Rights { number: 5, ..Rights::default() }));
+    for path in ["/b/x", "/b/y"] {
+        let acl = format!("{path}?acl=");
+        by(&mut nodes, &ann, &[("GET", path, NONE, "", 403), ("PUT", &acl, PUBLIC, "", 403)]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rotation_ends_all_pairs_and_presigned_urls() {
+    let (mut nodes, ann) = with_ann().await;
+    nodes.keys.allow("ann", "b", Some(WRITER));
+    nodes.put("/b/x", b"data").await;
+    let urls = [&ann, &nodes.access].map(|access| url(&nodes, access, "GET", "/b/x", NONE));
+    by(&mut nodes, &ann, &[("POST", "/?synod-rotate=", NONE, "", 403)]).await;
+    for url in &urls {
+        assert_eq!(nodes.bare("GET", url, NONE, b"").await.0, 200);
+    }
+    let (status, _, answer) = nodes.told("POST", "/?synod-rotate=", NONE, "").await;
+    assert_eq!((status, answer.as_str()), (200, "null"));
+    for url in &urls {
+        assert_eq!(nodes.bare("GET", url, NONE, b"").await.0, 403);
+    }
+    let stored = crate::Keyspace::get(&*nodes.keys, crate::ACCESS.into()).await;
+    nodes.access = crate::keyspace::decode(&stored.expect("read").expect("a pair")).expect("JSON");
+    let ann = pair_of(&nodes, "ann").await;
+    by(&mut nodes, &ann, &[("PUT", "/b/y", NONE, "new", 200), ("GET", "/b/x", NONE, "", 200)])
+        .await;
+}

@@ -1,0 +1,68 @@
+//! The values that a request has for the condition keys of a policy.
+
+use super::condition::{COPY_SOURCE, OBJECT_TAG, REQUEST_TAG, REQUEST_TAG_KEYS};
+use crate::router::Call;
+use crate::tags::{self, Tags};
+use crate::users::Who;
+use crate::{copy, time};
+use synod_http::Caller;
+
+/// A request, and the object that it is about.
+pub struct Facts<'a> {
+    pub call: &'a Call,
+    pub who: &'a Who,
+    /// The version in question, which for a copy's source or in `DeleteObjects` is not in the URL.
+    pub version: Option<&'a str>,
+    /// The tags of the existing object.
+    pub tags: Option<&'a Tags>,
+}
+
+impl Facts<'_> {
+    /// Returns the values of a key in lower case; none if the request lacks it.
+    pub fn get(&self, key: &str) -> Vec<String> {
+        let call = self.call;
+        let caller = call.head.extensions.get::<Caller>();
+        // A header that is not ASCII still takes effect, so it must not look absent.
+        let header = |name: &str| {
+            let value = call.head.headers.get(name)?;
+            Some(String::from_utf8_lossy(value.as_bytes()).into_owned())
+        };
+        let found = match key {
+            "aws:currenttime" => Some(time::iso(time::now())),
+            "aws:epochtime" => Some((time::now() / 1_000).to_string()),
+            "aws:referer" => header("referer"),
+            "aws:securetransport" => caller.map(|caller| caller.encrypted.to_string()),
+            "aws:sourceip" => caller.map(|caller| caller.address.ip().to_canonical().to_string()),
+            "aws:useragent" => header("user-agent"),
+            "aws:username" => self.who.name().map(str::to_owned),
+            "s3:versionid" => self.version.map(str::to_owned),
+            COPY_SOURCE => copy::source_name(call).ok().map(|s| format!("{}/{}", s.bucket, s.key)),
+            REQUEST_TAG_KEYS => return self.new_tags().into_keys().collect(),
+            key => match (key.strip_prefix(OBJECT_TAG), key.strip_prefix(REQUEST_TAG)) {
+                (Some(name), _) => self.tags.and_then(|tags| tags.get(name).cloned()),
+                (_, Some(name)) => self.new_tags().remove(name),
+                _ => match key.strip_prefix("s3:").unwrap_or_default() {
+                    name if name.starts_with("x-amz-") => header(name),
+                    name => call.query.get(name).map(str::to_owned),
+                },
+            },
+        };
+        found.into_iter().collect()
+    }
+
+    fn new_tags(&self) -> Tags {
+        match sets_tags(self.call) {
+            true => tags::of_headers(&self.call.head.headers).unwrap_or_default(),
+            false => Tags::new(),
+        }
+    }
+}
+
+/// Returns whether the request gives a new object tags. A copy ignores the header unless it is
+/// told to replace the source's tags.
+pub fn sets_tags(call: &Call) -> bool {
+    let headers = &call.head.headers;
+    let is_ignored = headers.contains_key("x-amz-copy-source")
+        && call.header("x-amz-tagging-directive") != Some("REPLACE");
+    !is_ignored && headers.get("x-amz-tagging").is_some_and(|tags| !tags.is_empty())
+}

@@ -1,0 +1,117 @@
+//! Audit log entries of the S3 and registry APIs, with the fields of the other APIs' entries.
+
+use crate::error::Refused;
+use crate::query::Query;
+use crate::router::Call;
+use crate::users;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use http::header::AUTHORIZATION;
+use http::request::Parts;
+use http::{HeaderValue, Method, StatusCode, Uri};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use synod_http::{Caller, Request};
+use synod_net::Rate;
+
+static REFUSALS: Mutex<Rate> = Mutex::new(Rate::new());
+
+/// What the log needs to know of a request after the request itself is consumed.
+pub struct Attempt {
+    method: Method,
+    uri: Uri,
+    address: Option<IpAddr>,
+    authorization: Option<HeaderValue>,
+    /// The access key that the request claims, rightly or not.
+    access_key: OnceLock<String>,
+}
+
+impl Attempt {
+    /// Notes a request, and attaches the note to it.
+    pub fn attach(request: &mut Request) -> Arc<Attempt> {
+        let attempt = Arc::new(Attempt {
+            method: request.method().clone(),
+            uri: request.uri().clone(),
+            address: request.extensions().get::<Caller>().map(|caller| caller.address.ip()),
+            authorization: request.headers().get(AUTHORIZATION).cloned(),
+            access_key: OnceLock::new(),
+        });
+        request.extensions_mut().insert(attempt.clone());
+        attempt
+    }
+
+    /// Logs a refusal, if it is about who asks.
+    pub fn refused(&self, refused: &Refused) {
+        self.refused_at(self.uri.path(), refused);
+    }
+
+    fn refused_at(&self, key: &str, refused: &Refused) {
+        // Registry clients always ask without credentials first.
+        let is_login = refused.status == StatusCode::UNAUTHORIZED && self.authorization.is_some();
+        if refused.status != StatusCode::FORBIDDEN && !is_login {
+            return;
+        }
+        let left_out = REFUSALS.lock().unwrap_or_else(PoisonError::into_inner).tell();
+        let Some(left_out) = left_out else { return };
+        let user = self.access_key.get().cloned().or_else(|| self.basic_user());
+        let user = user.and_then(|key| users::user_of(&key));
+        tracing::warn!(
+            target: "synod::audit",
+            event = "refused",
+            user = user.as_deref(),
+            address = self.address.map(tracing::field::display),
+            method = self.operation(),
+            key,
+            code = refused.code,
+            error = refused.message.as_str(),
+            left_out = Some(left_out).filter(|count| *count > 0),
+            "refused a request because of who asks"
+        );
+    }
+
+    /// Returns `S3/PUT?acl`, say. The rest of the query may hold a signature.
+    fn operation(&self) -> String {
+        let query = Query::read(self.uri.query().unwrap_or_default()).unwrap_or_default();
+        match query.0.iter().find(|(name, _)| crate::router::is_operation(name)) {
+            Some((name, _)) => format!("S3/{}?{name}", self.method),
+            None => format!("S3/{}", self.method),
+        }
+    }
+
+    fn basic_user(&self) -> Option<String> {
+        let pair = self.authorization.as_ref()?.to_str().ok()?.strip_prefix("Basic ")?;
+        let pair = String::from_utf8(BASE64_STANDARD.decode(pair.trim()).ok()?).ok()?;
+        Some(pair.split_once(':')?.0.to_owned())
+    }
+}
+
+fn attempt_of(head: &Parts) -> Option<&Arc<Attempt>> {
+    head.extensions.get()
+}
+
+/// Notes the access key that a request claims.
+pub fn claims(head: &Parts, access_key: Option<&str>) {
+    if let Some((attempt, key)) = attempt_of(head).zip(access_key) {
+        attempt.access_key.get_or_init(|| key.to_owned());
+    }
+}
+
+/// Logs the refusal of one object in a request that names many.
+pub fn refused_object(call: &Call, key: &str, refused: &Refused) {
+    if let Some(attempt) = attempt_of(&call.head) {
+        attempt.refused_at(&format!("/{}/{key}", call.bucket), refused);
+    }
+}
+
+/// Logs a rotation of the secrets.
+pub fn rotated(call: &Call) {
+    let address = attempt_of(&call.head).and_then(|attempt| attempt.address);
+    tracing::info!(
+        target: "synod::audit",
+        event = "changed",
+        user = call.who.name(),
+        address = address.map(tracing::field::display),
+        method = "ObjectKeyRotate",
+        code = "OK",
+        "changed who may do what, or takes part"
+    );
+}

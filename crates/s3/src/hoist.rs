@@ -1,0 +1,48 @@
+//! Headers that a presigned URL carries as query parameters.
+//!
+//! SDKs move `x-amz-` headers into the query, so that the URL works without them. S3 treats them
+//! as headers.
+
+use crate::error::{Outcome, Refused};
+use crate::query::Query;
+use http::{HeaderMap, HeaderName, HeaderValue};
+
+/// Parameters that describe the signature or the SDK, and ask for nothing.
+const NOT_HEADERS: [&str; 9] = [
+    "x-amz-algorithm",
+    "x-amz-content-sha256",
+    "x-amz-credential",
+    "x-amz-date",
+    "x-amz-expires",
+    "x-amz-sdk-checksum-algorithm",
+    "x-amz-security-token",
+    "x-amz-signature",
+    "x-amz-signedheaders",
+];
+/// The JavaScript SDK adds the checksum of an empty body to a URL for a body that it has not seen.
+const PLACEHOLDER: (&str, &str) = ("x-amz-checksum-crc32", "AAAAAA==");
+
+/// Returns whether a query parameter stands for a header.
+pub fn is_header(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    name.starts_with("x-amz-") && !NOT_HEADERS.contains(&name.as_str())
+}
+
+/// Adds the headers in the query. A name with two different values is refused.
+pub fn into_headers(query: &Query, headers: &mut HeaderMap) -> Outcome<()> {
+    for (name, value) in &query.0 {
+        if !is_header(name) || (name.as_str(), value.as_str()) == PLACEHOLDER {
+            continue;
+        }
+        let invalid =
+            |why: &str| Refused::bad("InvalidArgument", format!("The parameter {name:?} {why}."));
+        let header = name.parse::<HeaderName>().ok();
+        let header = header.zip(HeaderValue::from_bytes(value.as_bytes()).ok());
+        let (header, value) = header.ok_or_else(|| invalid("cannot be a header"))?;
+        if headers.get_all(&header).iter().any(|other| *other != value) {
+            return Err(invalid("is given twice, with different values"));
+        }
+        headers.try_insert(header, value).map_err(|_| invalid("is one too many"))?;
+    }
+    Ok(())
+}

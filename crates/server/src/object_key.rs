@@ -1,0 +1,73 @@
+//! `GET /synod/objects/key?user=NAME`: gives a user their own S3 key pair.
+//!
+//! The S3 listener knows a caller only by a key pair, so the first pair has to come from a listener
+//! that checks passwords and certificates.
+
+use http::header::{CACHE_CONTROL, HeaderValue};
+use http::{Response, StatusCode};
+use synod_coord::txn::one;
+use synod_coord::{Kind, Need, S3_SECRET};
+use synod_http::{Body, Caller, Front, Request, only_reads, respond};
+use synod_services::{Keyspace, audit};
+
+const PAGE: &str = "/synod/objects/key";
+
+/// Adds the page.
+pub fn route(front: &mut Front, keyspace: &Keyspace) {
+    let keyspace = keyspace.clone();
+    let needs = |request: &Request| match only_reads(request.method()) {
+        true => Need::User,
+        false => Need::Root,
+    };
+    front.route(PAGE, needs, move |request: Request, caller: Caller| {
+        let keyspace = keyspace.clone();
+        let query = request.uri().query().unwrap_or_default().as_bytes();
+        let named = form_urlencoded::parse(query).find(|(name, _)| name == "user");
+        let named = named.map(|(_, user)| user.into_owned());
+        async move { answer(own_pair(&keyspace, &caller, named.as_deref()).await) }
+    });
+}
+
+fn answer(pair: Result<String, (StatusCode, String)>) -> Response<Body> {
+    let mut response = match pair {
+        Ok(json) => respond(StatusCode::OK, "application/json", json),
+        Err((status, why)) => respond(status, "text/plain; charset=utf-8", why + "\n"),
+    };
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+/// Returns the caller's pair as JSON. `named` must be the caller, if it is given.
+async fn own_pair(
+    keyspace: &Keyspace,
+    caller: &Caller,
+    named: Option<&str>,
+) -> Result<String, (StatusCode, String)> {
+    let unavailable = |why: String| (StatusCode::SERVICE_UNAVAILABLE, why);
+    let Some(user) = caller.who.user() else {
+        let why = "this page gives a user their own key pair, and the request has no user";
+        return Err((StatusCode::BAD_REQUEST, why.into()));
+    };
+    let refuse = |why: String| {
+        let (from, code) = (Some(caller.address.ip()), format!("{:?}", Kind::PermissionDenied));
+        audit::refused(&caller.who, from, PAGE, named.unwrap_or_default().as_bytes(), &code);
+        (StatusCode::FORBIDDEN, why)
+    };
+    if let Some(other) = named.filter(|named| *named != &**user) {
+        return Err(refuse(format!(
+            "{user:?} gets only their own key pair, not that of {other:?}"
+        )));
+    }
+    // Taken before the wait: a password that changes meanwhile must not yield the new pair.
+    let number = keyspace.users().users.get(&**user).map(|user| user.number);
+    let number = number.ok_or_else(|| refuse(format!("the cluster has no user {user:?}")))?;
+    keyspace.barrier().await.map_err(|e| unavailable(e.to_string()))?;
+    let found = keyspace.handle().published().page(&one(S3_SECRET), 1, usize::MAX);
+    let record = found.map_err(|e| unavailable(e.to_string()))?.pop().ok_or_else(|| {
+        let why = "the cluster has no objects: start its nodes with --listen-s3-urls";
+        (StatusCode::NOT_FOUND, why.to_owned())
+    })?;
+    let pair = synod_s3::pair_of_user(&record.value, user, number)
+        .ok_or_else(|| unavailable(format!("the key {S3_SECRET} is damaged")))?;
+    Ok(serde_json::json!(pair).to_string())
+}

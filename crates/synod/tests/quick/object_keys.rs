@@ -1,0 +1,214 @@
+//! S3 credentials in a cluster with users: who can read them, rotation, and reserved keys.
+
+use crate::common::{etcdctl, free_ports, output};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde_json::{Value, json};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use synod_testkit::wait_until;
+
+const ACCESS: &str = "synod/s3/access";
+const SECRET: &str = "synod/s3/secret";
+const PLANTED: &str = "planted-secret-key";
+
+/// One node. Each user's password is their name.
+struct Node {
+    child: Child,
+    dir: tempfile::TempDir,
+    endpoint: String,
+    objects: String,
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        if std::thread::panicking() {
+            eprintln!("{}", self.log());
+        }
+    }
+}
+
+impl Node {
+    /// Starts a node with `root`, and with `ann`, who may read all keys.
+    fn start() -> Node {
+        let (dir, ports) = (tempfile::tempdir().expect("a folder"), free_ports(3));
+        let [endpoint, peer, objects] = [0, 1, 2].map(|n| format!("http://127.0.0.1:{}", ports[n]));
+        let child = Command::new(env!("CARGO_BIN_EXE_synod"))
+            .current_dir(dir.path())
+            .args(["server", "--listen-http-urls", "", "--listen-client-urls", &endpoint])
+            .args(["--listen-peer-urls", &peer, "--listen-s3-urls", &objects])
+            .stdin(Stdio::null())
+            .stderr(std::fs::File::create(dir.path().join("log")).expect("a log"))
+            .spawn();
+        let node = Node { child: child.expect("it starts"), dir, endpoint, objects };
+        wait_until("objects are served", || node.log().contains("ready to serve objects"));
+        for line in [
+            "user add root:root",
+            "user add ann:ann",
+            "role add reader",
+            "role grant-permission reader read a --from-key",
+            "user grant-role ann reader",
+            "auth enable",
+        ] {
+            let (ok, _, why) = node.etcdctl("root", line);
+            assert!(ok, "{line}: {why}");
+        }
+        node
+    }
+
+    fn log(&self) -> String {
+        std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
+    }
+
+    fn run(&self, program: &Path, user: &str, line: &str) -> (bool, String, String) {
+        let login = format!("{user}:{user}");
+        let words = line.split(' ').chain(["--endpoints", &self.endpoint, "--user", &login]);
+        output(program, &words.collect::<Vec<_>>())
+    }
+
+    fn etcdctl(&self, user: &str, line: &str) -> (bool, String, String) {
+        self.run(&etcdctl(), user, line)
+    }
+
+    fn synod(&self, user: &str, line: &str) -> Result<String, String> {
+        let (ok, out, why) = self.run(Path::new(env!("CARGO_BIN_EXE_synod")), user, line);
+        if ok { Ok(out) } else { Err(why) }
+    }
+
+    /// Runs `object key`, and returns `ACCESS:SECRET`.
+    fn pair(&self, user: &str, more: &str) -> String {
+        let out = self.synod(user, &format!("object key --output json{more}")).expect("a pair");
+        let pair: Value = serde_json::from_str(&out).expect("JSON");
+        let field = |name: &str| pair[name].as_str().expect("a field").to_owned();
+        format!("{}:{}", field("access_key"), field("secret_key"))
+    }
+
+    /// Calls the JSON gateway, and returns what has arrived after at most `seconds`.
+    fn json(&self, user: &str, path: &str, request: &Value, seconds: &str) -> String {
+        let (login, url) = (format!("{user}:{user}"), format!("{}/v3/{path}", self.endpoint));
+        let args = ["-sN", "-m", seconds, "-u", &login, "-d", &request.to_string(), &url];
+        output(Path::new("curl"), &args).1
+    }
+
+    /// Returns the status of an S3 request.
+    fn s3(&self, pair: &str, method: &str, path: &str, header: &str) -> String {
+        let url = format!("{}{path}", self.objects);
+        let signed = ["--aws-sigv4", "aws:amz:us-east-1:s3", "-u", pair, "-X", method, &url];
+        let headers = ["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", "-H", header];
+        let status = ["-s", "-o", "/dev/null", "-w", "%{http_code}"];
+        output(Path::new("curl"), &[&signed[..], &headers, &status].concat()).1
+    }
+}
+
+const PLAIN: &str = "accept: */*";
+
+fn base64(text: &str) -> String {
+    BASE64_STANDARD.encode(text)
+}
+
+#[test]
+fn no_read_path_discloses_the_secrets() {
+    let node = Node::start();
+    let put = format!(r#"put {ACCESS} {{"access_key":"ME","secret_key":"{PLANTED}"}}"#);
+    node.synod("root", &put).expect("root may write the pair");
+    assert_eq!(node.pair("root", ""), format!("ME:{PLANTED}"));
+    // Even a user who may overwrite the pair does not see the old one.
+    assert!(node.etcdctl("root", &format!("role grant-permission reader readwrite {ACCESS}")).0);
+    let all = json!({"key": base64("synod/s3/"), "range_end": base64("synod/s30")});
+    let with = |more: Value| {
+        let mut request = all.as_object().expect("fields").clone();
+        request.extend(more.as_object().expect("fields").clone());
+        Value::Object(request)
+    };
+    let history = with(json!({"start_revision": 1, "prev_kv": true}));
+    let rewrite = json!({"key": base64(ACCESS), "ignore_value": true, "prev_kv": true});
+    for (path, request, seconds) in [
+        ("kv/range", all.clone(), "60"),
+        ("kv/range", with(json!({"revision": 3})), "60"),
+        ("kv/txn", json!({"success": [{"request_range": all}]}), "60"),
+        ("kv/put", rewrite.clone(), "60"),
+        ("kv/txn", json!({"success": [{"request_put": rewrite}]}), "60"),
+        ("watch", json!({"create_request": history}), "2"),
+    ] {
+        let mut answer = String::new();
+        wait_until(path, || {
+            answer = node.json("ann", path, &request, seconds);
+            answer.contains(&base64(ACCESS))
+        });
+        // Both values begin with these bytes, in whole groups of Base64.
+        for start in [r#"{"access_key"#, r#"{"secret""#] {
+            assert!(!answer.contains(&base64(start)), "{path}: {answer}");
+        }
+    }
+    let guess = with(json!({"target": "VALUE", "result": "GREATER", "value": base64("{")}));
+    for (path, request) in [
+        ("kv/range", json!({"key": base64(ACCESS)})),
+        ("kv/range", json!({"key": base64(SECRET)})),
+        ("kv/range", with(json!({"sort_target": "VALUE", "sort_order": "ASCEND"}))),
+        ("kv/txn", json!({"compare": [guess]})),
+    ] {
+        let answer = node.json("ann", path, &request, "60");
+        assert!(answer.contains("permission denied"), "{request}: {answer}");
+    }
+    let leader = node.json("ann", "election/leader", &json!({"name": base64("synod/s3")}), "60");
+    assert!(leader.contains("Synod's own"), "{leader}");
+    for user in ["ann", "root"] {
+        let listed = node.synod(user, "get synod/ --prefix").expect("a listing");
+        assert!(listed.contains(SECRET) && !listed.contains("secret\""), "{listed}");
+        assert!(!listed.contains(PLANTED), "{listed}");
+    }
+}
+
+#[test]
+fn users_get_only_their_own_pair_until_it_is_rotated() {
+    let node = Node::start();
+    let (cluster, ann) = (node.pair("root", ""), node.pair("ann", ""));
+    assert!(ann.starts_with("user-ann:"), "{ann}");
+    assert_eq!([node.pair("ann", " ann"), node.pair("root", " ann")], [ann.clone(), ann.clone()]);
+    for line in ["object key root", "object key --rotate"] {
+        let why = node.synod("ann", line).expect_err(line);
+        assert!(why.contains("role root"), "{why}");
+    }
+    assert_eq!(node.s3(&cluster, "PUT", "/photos", PLAIN), "200");
+    assert_eq!(node.s3(&ann, "GET", "/photos", PLAIN), "200");
+    assert_eq!(node.s3(&ann, "PUT", "/photos/cat", PLAIN), "403");
+    let is_logged = |words: [&str; 3]| {
+        let log = node.log();
+        log.lines().any(|line| words.iter().all(|word| line.contains(word)))
+    };
+    wait_until("an audit entry", || is_logged(["synod::audit", "user=\"ann\"", "/photos/cat"]));
+
+    let rotated = node.pair("root", " --rotate");
+    for (pair, status) in
+        [(cluster, "403"), (ann, "403"), (rotated, "200"), (node.pair("ann", ""), "200")]
+    {
+        assert_eq!(node.s3(&pair, "GET", "/photos", PLAIN), status);
+    }
+    wait_until("an audit entry", || is_logged(["synod::audit", "changed", "ObjectKeyRotate"]));
+    for keys in
+        ["synod/s3/blob/ --prefix", "synod/s3/bl synod/s3/bm", "synod/s3/null/ --prefix", SECRET]
+    {
+        let why = node.synod("root", &format!("del {keys}")).expect_err(keys);
+        assert!(why.contains("nothing was"), "{why}");
+    }
+}
+
+#[test]
+fn a_grant_outlives_a_new_password_but_not_its_user() {
+    let node = Node::start();
+    let root = |line: &str| assert!(node.etcdctl("root", line).0, "{line}");
+    let cluster = node.pair("root", "");
+    assert_eq!(node.s3(&cluster, "PUT", "/photos", PLAIN), "200");
+    root("user add bob:old");
+    let grant = || node.s3(&cluster, "PUT", "/photos?acl=", "x-amz-grant-read: id=bob");
+    assert_eq!(grant(), "200");
+    let password = json!({"name": "bob", "password": "bob"});
+    node.json("root", "auth/user/changepw", &password, "60");
+    let list = || node.s3(&node.pair("bob", ""), "GET", "/photos", PLAIN);
+    assert_eq!(list(), "200");
+    root("user delete bob");
+    root("user add bob:bob");
+    assert_eq!(list(), "403");
+    assert_eq!([grant(), list()], ["200", "200"]);
+}
