@@ -243,6 +243,16 @@ async fn an_owner_loses_the_object_with_the_right_to_write_it() {
         let acl = format!("{path}?acl=");
         by(&mut nodes, &ann, &[("GET", path, NONE, "", 403), ("PUT", &acl, PUBLIC, "", 403)]).await;
     }
+    // A right to write counts whatever headers it demands, but only if it is the owner's.
+    for (key, value, status) in [("s3:x-amz-acl", "private", 200), ("aws:username", "bob", 403)] {
+        let condition = json!({"StringEquals": {key: value}});
+        set_policy(
+            &nodes,
+            &[with_condition(statement("Allow", "*", &["s3:PutObject"]), condition)],
+        )
+        .await;
+        by(&mut nodes, &ann, &[("GET", "/b/x", NONE, "", status)]).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

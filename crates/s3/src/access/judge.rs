@@ -101,7 +101,8 @@ impl<'a> Judge<'a> {
         let tags = self.object.as_ref().map(|(head, _)| &head.tags);
         let facts = Facts { call, who, version: self.wanted.version, tags };
         let (caller, is_root) = (self.caller, who.is_root(&call.hub));
-        ask(&Asked { caller, is_root, action, resource: &resource, facts: &|key| facts.get(key) })
+        let facts = &|key: &str| facts.get(key);
+        ask(&Asked { caller, is_root, is_hypothetical: false, action, resource: &resource, facts })
     }
 
     fn by_denial_or_role(&self, action: &str, key: &str) -> Option<Verdict> {
@@ -200,8 +201,11 @@ impl<'a> Judge<'a> {
 
     /// Returns whether any rule still lets the caller write the object.
     fn may_write(&self) -> bool {
+        let by_policy = |asked: &Asked<'_>| {
+            self.policy.permission(&Asked { is_hypothetical: true, ..*asked }, |_| true).is_some()
+        };
         self.caller.who.permit(&self.call.hub, &self.access.bucket, true).is_ok()
-            || self.permission("PutObject", self.wanted.key, |_| true).is_some()
+            || self.ask("PutObject", self.wanted.key, by_policy)
             || self.bucket_grants(Permission::Write).next().is_some()
     }
 

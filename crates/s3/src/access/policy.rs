@@ -58,9 +58,13 @@ pub struct Statement {
 }
 
 /// What somebody asks for.
+#[derive(Clone, Copy)]
 pub struct Asked<'a> {
     pub caller: Identity<'a>,
     pub is_root: bool,
+    /// It is about some request of the caller's and not this one, so conditions on the `s3:` keys,
+    /// which a caller can choose to meet, count as met.
+    pub is_hypothetical: bool,
     pub action: &'a str,
     /// `BUCKET` or `BUCKET/KEY`.
     pub resource: &'a str,
@@ -214,12 +218,15 @@ impl Statement {
             Principal::User(name) if !self.allows && self.names_principals => user == Some(name),
             Principal::User(name) => asked.caller.is(name, number),
         };
+        let holds = |one: &Condition| {
+            asked.is_hypothetical && one.key.starts_with("s3:") || one.holds(asked.facts)
+        };
         self.actions.contains(&asked.action)
             && (self.principals.iter().any(is_meant) == self.names_principals
                 || self.binds_all && !asked.is_root)
             && self.resources.iter().any(|one| is_like_for(one, asked.resource, user))
                 == self.names_resources
-            && self.conditions.iter().all(|one| one.holds(asked.facts))
+            && self.conditions.iter().all(holds)
     }
 
     fn users(&self) -> impl Iterator<Item = &str> {
@@ -429,7 +436,14 @@ mod tests {
                 _ => Vec::new(),
             };
             let caller = Identity { who: &who, added_after: None };
-            let asked = Asked { caller, is_root: false, action, resource, facts: &facts };
+            let asked = Asked {
+                caller,
+                is_root: false,
+                is_hypothetical: false,
+                action,
+                resource,
+                facts: &facts,
+            };
             with(change).expect("a policy")[0].fits(&asked, 0)
         };
         let none = || json!({});
