@@ -10,8 +10,10 @@
 //! **Must not know**: clocks, sockets, the keyspace.
 
 mod arrange;
+mod stray;
 
 pub use arrange::{Step, arrange};
+pub use stray::{Stray, stray_copy, stray_part};
 use synod_base::hash64;
 
 /// Copies of a blob, where there are so many nodes.

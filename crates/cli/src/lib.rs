@@ -10,6 +10,7 @@ pub mod journal;
 pub mod manual;
 pub mod mapreduce;
 pub mod object;
+mod quarantine;
 mod rules;
 pub mod series;
 pub mod sim;

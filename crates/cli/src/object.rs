@@ -5,13 +5,14 @@ use crate::client::page::{first, refusal};
 use crate::client::table::print;
 use crate::client::{Connect, Format};
 use clap::{Args, Subcommand};
-use http_body_util::{BodyExt, Empty, Limited};
+use http_body_util::{BodyExt, Full, Limited};
 use hyper::Method;
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use serde_json::from_slice;
+use std::collections::BTreeSet;
 use std::time::Duration;
-use synod_agent::{printable, progress::Progress};
+use synod_agent::{note, printable, progress::Progress};
 use synod_client::{Client, address_of};
 use synod_s3::{
     ACCESS, Access, Explained, NODES, Node, NodeStatus, Right, Scrub, Status, now, presign,
@@ -44,6 +45,9 @@ enum What {
     Status,
     /// Read every copy on all nodes, and make those again that are missing or damaged
     Scrub,
+    /// List, recover or discard the files that no object refers to, as after a restore
+    #[command(subcommand)]
+    Quarantine(crate::quarantine::Command),
     /// Which nodes hold the copies of an object, whether their checksums are right, and who may do what
     /// with it
     Explain {
@@ -84,6 +88,7 @@ pub fn run(args: ObjectArgs) -> Outcome {
             }
             What::Status => status(&args.connect).await,
             What::Scrub => scrub(&args.connect, &client, &access).await,
+            What::Quarantine(command) => command.run(&args.connect, &client, &access).await,
             What::Explain { object, who } => {
                 tell(&args.connect, &client, &access, &object, who.as_deref()).await
             }
@@ -105,6 +110,21 @@ async fn status(connect: &Connect) -> Outcome {
     }
     let rows: Vec<[String; 6]> = nodes.iter().map(row).collect();
     print(["NODE", "STATE", "COPIES", "BYTES", "FREE", "ADDRESS"], &rows);
+    let statuses = || nodes.iter().flat_map(|node| &node.status);
+    let lost: BTreeSet<&String> =
+        statuses().flat_map(|status| &status.unreadable_objects).collect();
+    for name in lost {
+        note(&format!("{} cannot be read: its data is lost", printable(name)));
+    }
+    let (files, bytes) = statuses().fold((0, 0), |(files, bytes), status| {
+        (files + status.quarantined, bytes + status.quarantined_bytes)
+    });
+    if files > 0 {
+        let bytes = bytes_text(bytes);
+        note(&format!(
+            "{files} files ({bytes}) are quarantined: see `synod object quarantine list`"
+        ));
+    }
     Ok(())
 }
 
@@ -159,6 +179,7 @@ fn row(node: &NodeStatus) -> [String; 6] {
     let state = match &node.status {
         _ if node.lost => "lost: others make its copies".into(),
         None => format!("does not answer: {}", node.why),
+        Some(Status { unreadable: count @ 1.., .. }) => format!("{count} objects cannot be read"),
         Some(status) if status.free == 0 && status.disk > 0 => "full".into(),
         Some(Status { missing: 0, .. }) => "whole".into(),
         Some(Status { missing, lost: 0, .. }) => format!("{missing} copies are to be made"),
@@ -230,18 +251,29 @@ async fn ask<T: DeserializeOwned>(
     path: &str,
     what: (&str, &str),
 ) -> Outcome<T> {
+    ask_with(client, access, (method, path), what, &[]).await
+}
+
+/// The same for a request with a body.
+pub(crate) async fn ask_with<T: DeserializeOwned>(
+    client: &Client,
+    access: &Access,
+    (method, path): (&Method, &str),
+    what: (&str, &str),
+    body: &[u8],
+) -> Outcome<T> {
     let mut refused = Vec::new();
     for (key, node) in client.list(NODES).await.map_err(|e| e.to_string())? {
         let name = String::from_utf8_lossy(&key[NODES.len()..]).into_owned();
         let node: Node = from_slice(&node).map_err(|e| format!("the node {name}: {e}"))?;
-        match ask_node(access, &node.url, method, path, what).await {
+        match ask_node(access, &node.url, method, path, what, body).await {
             Ok((200, text)) => return from_slice(&text).map_err(|e| format!("{name}: {e}")),
             Ok((status, text)) => {
                 let text = String::from_utf8_lossy(&text).into_owned();
                 let inner = text.split("<Message>").nth(1).and_then(|t| t.split("</").next());
                 let why = inner.unwrap_or(&text).replace("&quot;", "\"");
                 match status {
-                    404 => return Err(why),
+                    404 | 409 => return Err(why),
                     _ => refused.push(format!("  {name}: HTTP status {status}: {why}")),
                 }
             }
@@ -257,6 +289,7 @@ async fn ask_node(
     method: &Method,
     path: &str,
     what: (&str, &str),
+    body: &[u8],
 ) -> Outcome<(u16, Vec<u8>)> {
     let host = address_of(url);
     let path = presign(access, method, host, path, &[what], now() / 1_000, GOOD_FOR);
@@ -266,7 +299,7 @@ async fn ask_node(
     let (mut sender, connection) = connected.map_err(|e| e.to_string())?;
     tokio::spawn(connection);
     let request = hyper::Request::builder().method(method).uri(path).header("host", host);
-    let request = request.body(Empty::<bytes::Bytes>::new());
+    let request = request.body(Full::new(bytes::Bytes::copy_from_slice(body)));
     let answer = sender.send_request(request.map_err(|e| e.to_string())?).await;
     let answer = answer.map_err(|e| e.to_string())?;
     let status = answer.status().as_u16();

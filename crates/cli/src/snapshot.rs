@@ -11,6 +11,7 @@ use crate::client::{Connect, Format, InCell};
 use crate::up::quoted;
 use clap::{Args, Subcommand};
 use sha2::{Digest, Sha256};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{BufWriter, Read, Write};
@@ -23,7 +24,7 @@ use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use synod_etcd_proto::synod::v1;
 use synod_etcd_proto::synod::v1::cells_client::CellsClient;
-use synod_host::RestoreTarget;
+use synod_host::{RestoreTarget, StartError};
 use synod_mvcc::{SnapshotHead, SnapshotReader, Space};
 use synod_server::settings::Settings;
 use synod_services::Error as Refusal;
@@ -77,6 +78,10 @@ struct RestoreArgs {
     file: PathBuf,
     #[command(flatten)]
     node: NewNode,
+    /// The snapshot of another cell, from `snapshot save --cell NAME`; may be repeated. Cells without
+    /// one start empty
+    #[arg(long = "cell", value_name = "NAME=FILE", value_parser = cell_and_file)]
+    cells: Vec<(String, PathBuf)>,
     /// How far the revision moves up, so that none that clients may have seen after
     /// the snapshot comes again
     #[arg(long, default_value_t = synod_mvcc::REVISION_BUMP)]
@@ -84,6 +89,11 @@ struct RestoreArgs {
     /// How to print the answer
     #[arg(short, long, value_enum, default_value_t = Format::Text)]
     output: Format,
+}
+
+fn cell_and_file(text: &str) -> Result<(String, PathBuf), &'static str> {
+    let (name, file) = text.split_once('=').ok_or("write NAME=FILE, such as orders=orders.db")?;
+    Ok((name.to_owned(), file.into()))
 }
 
 /// A member of a new cluster.
@@ -366,9 +376,28 @@ fn restore(args: &RestoreArgs) -> Outcome {
     if !is_etcds(&args.file).map_err(|e| wrong(e.to_string()))? {
         read(&args.file, |_| Ok(())).map_err(wrong)?;
     }
+    let mut files = BTreeMap::new();
+    for (name, file) in &args.cells {
+        read(file, |_| Ok(())).map_err(|why| named(file, &why))?;
+        if files.insert(name.as_str(), file).is_some() {
+            return Err(format!("--cell {name} is given twice"));
+        }
+    }
     let mut target = args.node.begin()?;
     let held = read(&args.file, |pairs| target.put(pairs).map_err(|e| e.to_string()));
-    args.node.finish(target, args.bump_revision, held.map_err(wrong)?.keys, args.output)
+    let keys = held.map_err(wrong)?.keys;
+    let fill = |name: &str, cell: &mut RestoreTarget| {
+        let held = read(files[name], |pairs| cell.put(pairs).map_err(|e| e.to_string()));
+        let held = held.map_err(|why| StartError(named(files[name], &why)))?;
+        // Members that were given different files must not form one cell.
+        let mark = held.sha256.get(..16).and_then(|digits| u64::from_str_radix(digits, 16).ok());
+        cell.tell_apart(mark.unwrap_or(held.bytes));
+        Ok(())
+    };
+    let saved: Vec<&str> = files.keys().copied().collect();
+    let done = target.finish_with_cells(args.bump_revision, &saved, fill);
+    args.node.report(done.map_err(|e| e.to_string())?, keys, args.output);
+    Ok(())
 }
 
 impl NewNode {
@@ -397,12 +426,18 @@ impl NewNode {
         keys: u64,
         output: Format,
     ) -> Outcome {
+        self.report(target.finish(bump).map_err(|e| e.to_string())?, keys, output);
+        Ok(())
+    }
+
+    fn report(&self, done: (i64, Vec<(String, bytes::Bytes)>), keys: u64, output: Format) {
         let Settings { name, data_dir, initial_cluster: cluster, .. } = &self.settings();
-        let (revision, cells) = target.finish(bump).map_err(|e| e.to_string())?;
-        for (cell, prefix) in cells {
-            let prefix = crate::client::show_in_line(&prefix);
+        let (revision, empty) = done;
+        for (cell, prefix) in &empty {
+            let prefix = crate::client::show_in_line(prefix);
             note(&format!(
-                "cell {cell} with the keys below {prefix} is not in this snapshot: make it anew"
+                "cell {cell} with the keys below {prefix} starts empty: to bring its keys back, \
+                 restore with --cell {cell}=FILE"
             ));
         }
         let dir = data_dir.display();
@@ -415,6 +450,7 @@ impl NewNode {
                     "initial_cluster": cluster,
                     "revision": revision,
                     "keys": keys,
+                    "empty_cells": empty.iter().map(|(cell, _)| cell).collect::<Vec<_>>(),
                 })
             ),
             Format::Text => println!(
@@ -425,6 +461,5 @@ impl NewNode {
                 quoted(cluster)
             ),
         }
-        Ok(())
     }
 }

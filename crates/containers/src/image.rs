@@ -4,11 +4,12 @@ use crate::Registry;
 use crate::unpack::{self, BYTES_MAX};
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, Permissions};
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex as Lock, PoisonError};
 use std::time::SystemTime;
+use synod_disk::{Cache, Claim, Class};
 use synod_oci::{Config, Digest};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
@@ -19,6 +20,26 @@ const ROOT: &str = "root";
 const CONFIG: &str = "config.json";
 /// Folders with this beginning are not whole, or about to go.
 const PARTIAL: &str = "partial-";
+/// Bytes of a layer that are unpacked between two checks of the disk, and the space that is claimed for
+/// them: gzip expands data at most about a thousand times.
+const STEP: usize = 4 << 10;
+const STEP_UNPACKED: u64 = 4 << 20;
+
+/// Reads a layer only while the disk has room for what it unpacks to.
+struct Budgeted<'a, R> {
+    layer: R,
+    dir: &'a Path,
+    claim: Option<Claim>,
+}
+
+impl<R: Read> Read for Budgeted<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.claim.take();
+        self.claim.replace(synod_disk::claim(self.dir, Class::Bulk, STEP_UNPACKED)?);
+        let step = buffer.len().min(STEP);
+        self.layer.read(&mut buffer[..step])
+    }
+}
 
 /// An unpacked image. It stays as long as somebody has this.
 #[derive(Debug)]
@@ -35,6 +56,12 @@ type Slot = Arc<Mutex<Option<Arc<Image>>>>;
 /// See the file's header.
 pub struct Images {
     folder: PathBuf,
+    unpacked: Arc<Unpacked>,
+}
+
+/// The images in a folder. Unused ones give way when the disk is nearly full.
+struct Unpacked {
+    folder: PathBuf,
     slots: Lock<BTreeMap<Digest, Slot>>,
 }
 
@@ -49,12 +76,9 @@ impl Images {
                 fs::remove_dir_all(entry.path())?;
             }
         }
-        Ok(Images { folder: folder.to_owned(), slots: Lock::default() })
-    }
-
-    fn slot(&self, digest: &Digest) -> Slot {
-        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
-        slots.entry(digest.clone()).or_default().clone()
+        let unpacked = Arc::new(Unpacked { folder: folder.to_owned(), slots: Lock::default() });
+        synod_disk::register(&unpacked);
+        Ok(Images { folder: folder.to_owned(), unpacked })
     }
 
     /// An image, from the registry if it is not here. Others who want it wait for the same.
@@ -66,7 +90,7 @@ impl Images {
         let (images, digest) = (self.clone(), digest.clone());
         // It goes on if nobody waits any more: the next task finds it.
         let made = tokio::spawn(async move {
-            let mut slot = images.slot(&digest).lock_owned().await;
+            let mut slot = images.unpacked.slot(&digest).lock_owned().await;
             if let Some(image) = &*slot {
                 return Ok(image.clone());
             }
@@ -114,35 +138,69 @@ impl Images {
         fs::write(folder.join(CONFIG), config)?;
         let mut left = BYTES_MAX;
         for layer in &layers {
-            unpack::layer(&root, layer, registry.layer(layer), &mut left)?;
+            let source = Budgeted { layer: registry.layer(layer), dir: folder, claim: None };
+            unpack::layer(&root, layer, source, &mut left)?;
         }
         Ok(())
     }
 
     /// Removes those that were not used for longest, if there are too many.
     fn tidy(&self) {
-        let mut unused: Vec<(SystemTime, Digest, OwnedMutexGuard<_>)> = Vec::new();
-        for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
-            let name = format!("sha256:{}", entry.file_name().to_string_lossy());
-            let (Ok(digest), Ok(about)) = (name.parse::<Digest>(), entry.metadata()) else {
-                continue;
-            };
-            let Ok(slot) = self.slot(&digest).try_lock_owned() else { continue };
-            if slot.as_ref().is_none_or(|image| Arc::strong_count(image) == 1) {
-                unused.push((about.modified().unwrap_or(SystemTime::UNIX_EPOCH), digest, slot));
-            }
-        }
-        unused.sort_by_key(|(used, ..)| std::cmp::Reverse(*used));
-        for (_, digest, mut slot) in unused.into_iter().skip(UNUSED_MAX) {
-            *slot = None;
-            let (folder, gone) = (digest.hex(), format!("{PARTIAL}{}", digest.hex()));
-            let (folder, gone) = (self.folder.join(folder), self.folder.join(gone));
-            let removed = fs::rename(&folder, &gone).and_then(|()| fs::remove_dir_all(&gone));
-            if let Err(e) = removed {
+        let mut unused = self.unpacked.entries();
+        unused.sort_by_key(|(used, _)| std::cmp::Reverse(*used));
+        for (_, folder) in unused.into_iter().skip(UNUSED_MAX) {
+            if let Err(e) = self.unpacked.evict(&folder) {
                 let file = folder.display();
                 tracing::warn!(%file, error = %e, "an image that nobody uses cannot be removed");
             }
         }
+    }
+}
+
+impl Unpacked {
+    fn slot(&self, digest: &Digest) -> Slot {
+        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        slots.entry(digest.clone()).or_default().clone()
+    }
+
+    /// Locks the slot of the image in this folder, if no task uses or unpacks the image.
+    fn lock_unused(&self, folder: &Path) -> Option<OwnedMutexGuard<Option<Arc<Image>>>> {
+        let digest = format!("sha256:{}", folder.file_name()?.to_str()?).parse().ok()?;
+        let slot = self.slot(&digest).try_lock_owned().ok()?;
+        slot.as_ref().is_none_or(|image| Arc::strong_count(image) == 1).then_some(slot)
+    }
+}
+
+/// Whether a container runs on the image with this digest. One that an earlier agent has started holds
+/// no slot until the new agent has adopted it.
+fn is_mounted(hex: &str) -> bool {
+    let mut processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+    processes.any(|process| {
+        let mounts = fs::read(process.path().join("mountinfo")).unwrap_or_default();
+        String::from_utf8_lossy(&mounts).contains(hex)
+    })
+}
+
+impl Cache for Unpacked {
+    fn dir(&self) -> &Path {
+        &self.folder
+    }
+
+    fn entries(&self) -> Vec<(SystemTime, PathBuf)> {
+        let folders = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        let unused = folders.filter(|folder| self.lock_unused(&folder.path()).is_some());
+        unused.filter_map(|it| Some((it.metadata().ok()?.modified().ok()?, it.path()))).collect()
+    }
+
+    fn evict(&self, entry: &Path) -> io::Result<bool> {
+        let Some(mut slot) = self.lock_unused(entry) else { return Ok(false) };
+        let name = entry.file_name().unwrap_or_default().to_string_lossy();
+        if slot.take().is_none() && is_mounted(&name) {
+            return Ok(false);
+        }
+        let gone = self.folder.join(format!("{PARTIAL}{name}"));
+        fs::rename(entry, &gone)?;
+        fs::remove_dir_all(&gone).map(|()| true)
     }
 }
 

@@ -465,6 +465,15 @@ fn log_bytes(shared: &Shared) -> u64 {
 fn retire(shared: &Shared, blocks: &Blocks) {
     let (limits, newest) = (shared.limits(), shared.newest());
     blocks.retire(&limits, newest, log_bytes(shared));
+    let bytes = blocks.bytes();
+    let shortfall = shared.room.take_shortfall(bytes);
+    if shortfall > 0 {
+        tracing::warn!(bytes = shortfall, "the disk is nearly full: dropping the oldest series");
+        let mut tighter = shared.limits();
+        // A limit of 0 would mean no limit.
+        tighter.retention_bytes = (bytes - shortfall).max(1);
+        blocks.retire(&tighter, newest, 0);
+    }
     if limits.retention < limits.block_range * 2 {
         // The head may hold what is too old for a block already.
         trim(&shared.head, newest.saturating_sub(limits.retention), false);

@@ -1,15 +1,13 @@
 //! Room on the disk: monitoring shares it with the keyspace, whose node stops when it cannot
 //! write. So monitoring stops before that: with less than the reserve free, only what the
 //! cluster's own nodes and the rules say is taken (alerts have to go on), with less than half
-//! of it nothing.
+//! of it nothing, and the oldest blocks give way. The reserve is that of `synod-disk`.
 
 use crate::store::{Monitor, held};
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// The reserve is no larger than this part of a disk.
-const PART_MAX: u64 = 10;
 /// So much more than a bound, as a part of the reserve, has to be free until it counts as kept
 /// again: a disk at the bound would go to and fro.
 const MORE: u64 = 10;
@@ -76,7 +74,11 @@ impl Room {
         }
         *looked = Some(Instant::now());
         let Some((all, free)) = (self.disk)().filter(|_| self.wanted > 0) else { return };
-        let reserve = self.wanted.min(all / PART_MAX);
+        let reserve = match synod_disk::reserve(all) {
+            // A setting above the default counts up to a tenth of the disk.
+            usual if self.wanted > synod_disk::RESERVE_MAX => usual.max(self.wanted.min(all / 10)),
+            usual => usual.min(self.wanted),
+        };
         self.free.store(free, Ordering::Relaxed);
         self.reserve.store(reserve, Ordering::Relaxed);
         let (before, now) = (self.level(), level(self.level(), free, reserve));
@@ -108,6 +110,17 @@ impl Room {
     pub fn fits(&self, bytes: u64) -> bool {
         let free = self.free.load(Ordering::Relaxed);
         free.saturating_sub(self.reserve() / 2) >= bytes
+    }
+
+    /// Returns how many bytes of old blocks must go so that half of the reserve is free again, and counts
+    /// them as free. Returns 0 if all `evictable` bytes would not be enough: history is not given up in vain.
+    pub fn take_shortfall(&self, evictable: u64) -> u64 {
+        let shortfall = (self.reserve() / 2).saturating_sub(self.free.load(Ordering::Relaxed));
+        if shortfall > evictable {
+            return 0;
+        }
+        self.free.fetch_add(shortfall, Ordering::Relaxed);
+        shortfall
     }
 
     /// Why something is not taken.
@@ -176,11 +189,15 @@ mod tests {
 
     #[test]
     fn a_small_disk_has_a_small_reserve_and_one_that_is_not_wanted_is_none() {
-        let room = Room::new(Arc::new(|| Some((4_000, 350))), 1 << 30);
+        let room = Room::new(Arc::new(|| Some((1_000, 350))), 1 << 30);
         assert!(room.fits(u64::MAX / 2), "nothing is known yet");
         room.look();
         assert_eq!((room.level(), room.reserve()), (Level::Own, 400));
         assert!(room.fits(150) && !room.fits(151));
+        assert_eq!(room.take_shortfall(1_000), 0);
+        let room = Room::new(Arc::new(|| Some((1_000, 150))), 1 << 30);
+        room.look();
+        assert_eq!([49, 50, 50].map(|blocks| room.take_shortfall(blocks)), [0, 50, 0]);
         let room = Room::new(Arc::new(|| Some((4_000, 0))), 0);
         room.look();
         assert_eq!((room.level(), room.reserve()), (Level::All, 0));

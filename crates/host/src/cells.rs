@@ -222,7 +222,7 @@ fn config_of(first: &Handle, config: &Config, cell: &CellInfo) -> Config {
     }
 }
 
-fn token_of(cluster: u64, number: u32) -> String {
+pub(crate) fn token_of(cluster: u64, number: u32) -> String {
     format!("{cluster:x}-cell-{number}")
 }
 

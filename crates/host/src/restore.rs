@@ -1,14 +1,20 @@
 //! A data directory made from a snapshot.
 
 use crate::bootstrap::StartError;
+use crate::cells::token_of;
 use crate::disk::{sync_dir, write_atomically};
 use crate::identity::{Identity, first_members, has_journal};
 use bytes::Bytes;
 use std::path::{Path, PathBuf};
 use synod_base::NodeId;
 use synod_consensus::Protocol;
-use synod_mvcc::{Batch, MemberInfo, Space, State, StateLimits, Store, StoreError};
+use synod_mvcc::{Batch, CellInfo, CellsChange, Command, FIRST_CELL, FirstMember};
+use synod_mvcc::{MemberInfo, Space, State, StateLimits, Store, StoreError};
 use synod_store::{DiskOptions, DiskStore, DiskView};
+
+/// The directory with the other cells' data, and its name while a restore fills it.
+const CELLS: &str = "cells";
+const CELLS_UNFINISHED: &str = "cells.restoring";
 
 /// Whether a restore into this directory was not finished: its last step is to write whose it is.
 pub(crate) fn is_half_restored(dir: &Path) -> bool {
@@ -44,6 +50,17 @@ impl RestoreTarget {
         if dir.join("member.json").exists() || has_journal(dir) {
             let what = format!("{} already holds a node's data: name another", dir.display());
             return Err(StartError(what));
+        }
+        if std::fs::read_dir(dir.join(CELLS)).is_ok_and(|mut cells| cells.next().is_some()) {
+            let cells = dir.join(CELLS);
+            return Err(StartError(format!(
+                "{} holds data of cells: move it away",
+                cells.display()
+            )));
+        }
+        if dir.join(CELLS_UNFINISHED).exists() {
+            std::fs::remove_dir_all(dir.join(CELLS_UNFINISHED))
+                .map_err(fail("cannot remove what an earlier restore left"))?;
         }
         if is_half_restored(dir) {
             std::fs::remove_dir_all(dir.join("state"))
@@ -95,12 +112,29 @@ impl RestoreTarget {
         self.token = format!("{}-{mark:016x}", self.token);
     }
 
-    /// Completes it; gives the revision that the new cluster begins with, and names and prefixes
-    /// of the cells that the snapshot does not hold.
-    pub fn finish(mut self, bump: i64) -> Result<(i64, Vec<(String, Bytes)>), StartError> {
+    /// Completes it, with all other cells empty. See [`Self::finish_with_cells`].
+    pub fn finish(self, bump: i64) -> Result<(i64, Vec<(String, Bytes)>), StartError> {
+        self.finish_with_cells(bump, &[], |_, _| Ok(()))
+    }
+
+    /// Completes it, and creates the cells that the snapshot lists. `fill` is called with the name and the
+    /// target of each cell in `saved`. Returns the revision that the new cluster begins with, and the names
+    /// and prefixes of the cells that start empty.
+    pub fn finish_with_cells(
+        mut self,
+        bump: i64,
+        saved: &[&str],
+        mut fill: impl FnMut(&str, &mut RestoreTarget) -> Result<(), StartError>,
+    ) -> Result<(i64, Vec<(String, Bytes)>), StartError> {
         self.end_staging()?;
         let first = first_members(&self.initial_cluster, &self.token);
         let identity = Identity::first(&self.name, &first, &self.token, self.protocol)?;
+        let founders = first.iter().map(|(id, (name, peer_urls))| FirstMember {
+            id: NodeId(*id),
+            name: name.clone(),
+            peer_urls: peer_urls.clone(),
+        });
+        let founders: Vec<FirstMember> = founders.collect();
         let members = first.into_iter().map(|(id, (name, peer_urls))| MemberInfo {
             id: NodeId(id),
             name,
@@ -109,16 +143,65 @@ impl RestoreTarget {
         });
         let mut state = State::open(self.store, StateLimits::default())
             .map_err(fail("cannot read the state"))?;
-        let cells = state.rebase(bump, 1, 1, members);
+        let cells = state.reader().published().cells().clone();
+        if let Some(name) = saved.iter().find(|name| cells.iter().all(|cell| cell.name != **name)) {
+            return Err(StartError(format!("the snapshot lists no cell {name:?} beside main")));
+        }
+        state.rebase(bump, 1, 1, members);
+        let (unfinished, mut empty) = (self.dir.join(CELLS_UNFINISHED), Vec::new());
+        for cell in cells.iter() {
+            let dir = unfinished.join(cell.number.to_string());
+            let token = token_of(identity.cluster, cell.number);
+            let protocol = cell.protocol.parse().unwrap_or(self.protocol);
+            let mut target =
+                RestoreTarget::create(&dir, &self.name, &self.initial_cluster, &token, protocol)?;
+            match saved.contains(&cell.name.as_str()) {
+                true => fill(&cell.name, &mut target)?,
+                false => empty.push((cell.name.clone(), cell.prefix.clone())),
+            }
+            target.finish(bump)?;
+        }
+        relist(&mut state, cells.iter(), &founders)?;
         state.commit().map_err(fail("cannot write the state"))?;
         state.store_mut().sync().map_err(fail("cannot sync the state"))?;
+        if !cells.is_empty() {
+            sync_dir(&unfinished)
+                .and_then(|()| std::fs::rename(&unfinished, self.dir.join(CELLS)))
+                .and_then(|()| sync_dir(&self.dir))
+                .map_err(fail("cannot complete the cells"))?;
+        }
         // Last: without it the directory does not count as a node's.
         let json = serde_json::to_vec_pretty(&identity).map_err(fail("member.json"))?;
         write_atomically(&self.dir.join("member.json"), &json)
             .map_err(fail("cannot write member.json"))?;
         sync_dir(&self.dir).map_err(fail("cannot sync the data directory"))?;
-        Ok((state.revision(), cells))
+        Ok((state.revision(), empty))
     }
+}
+
+/// Enters the cells in the directory of a rebased state, under their old numbers and with new founders.
+fn relist<'a>(
+    state: &mut State<DiskStore>,
+    cells: impl Iterator<Item = &'a CellInfo>,
+    founders: &[FirstMember],
+) -> Result<(), StartError> {
+    let mut apply = |change| {
+        let applied = state.apply(1, 1, &Command::Cells(change));
+        let applied = applied.map_err(fail("cannot list the cells"))?;
+        applied.map(drop).map_err(|e| StartError(format!("cannot list the cells: {e:?}")))
+    };
+    let mut last = FIRST_CELL;
+    for cell in cells {
+        let add = CellsChange::Add(CellInfo { members: founders.to_vec(), ..cell.clone() });
+        // The directory numbers cells in sequence, so the numbers of removed cells are used up first.
+        for _ in last + 1..cell.number {
+            apply(add.clone())?;
+            apply(CellsChange::Remove(cell.name.clone()))?;
+        }
+        apply(add)?;
+        last = cell.number;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

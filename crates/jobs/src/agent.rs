@@ -2,6 +2,7 @@
 
 use crate::left::{Begun, Left};
 use crate::node::Stop;
+use crate::output::{OutputCache, may_be_running};
 use crate::records::encode;
 use crate::work::{Ask, Shared, Stays, Work, run_name};
 use crate::{Event, Known, View, keys};
@@ -21,6 +22,24 @@ const LEFT_WITHIN: Duration = Duration::from_secs(2);
 const ASKS_MAX: usize = 4;
 /// Tasks whose output is kept; with one more the oldest is removed.
 const FOLDERS_MAX: usize = 500;
+/// How often old output is evicted if the disk is nearly full.
+const EVICT_EVERY: Duration = Duration::from_millis(250);
+
+/// Keeps disk space free for the keepers, which write the output, until it is dropped.
+async fn keep_headroom(folder: PathBuf) {
+    let cache = Arc::new(OutputCache(folder));
+    let registered = cache.clone();
+    // Registering waits for an eviction that is under way.
+    let _ = tokio::task::spawn_blocking(move || synod_disk::register(&registered)).await;
+    loop {
+        let cache = cache.clone();
+        let evict = move || synod_disk::keep_headroom(&cache.0);
+        if let Ok(Err(e)) = tokio::task::spawn_blocking(evict).await {
+            tracing::debug!(error = %e, "cannot measure the free disk space");
+        }
+        tokio::time::sleep(EVICT_EVERY).await;
+    }
+}
 
 /// A node's agent, for one session.
 pub(crate) struct Agent {
@@ -57,6 +76,8 @@ impl Agent {
         let shared = self.shared.clone();
         let mut offers = shared.client.mirror(&keys::offer(&shared.settings.name));
         let mut grants = shared.client.mirror(&keys::grants(&shared.settings.name));
+        let mut evicting = JoinSet::new();
+        evicting.spawn(keep_headroom(shared.settings.folder.clone()));
         loop {
             let done = tokio::select! {
                 () = shared.session.over() => return,
@@ -133,7 +154,9 @@ impl Agent {
             all.extend(over.map(|token| (token, entry.path())));
         }
         all.sort();
-        for (_, folder) in all.iter().take(all.len().saturating_sub(FOLDERS_MAX)) {
+        let oldest = all.iter().take(all.len().saturating_sub(FOLDERS_MAX));
+        // A task that has lost its grant may still be ending.
+        for (_, folder) in oldest.filter(|(_, folder)| !may_be_running(folder)) {
             if let Err(e) = std::fs::remove_dir_all(folder) {
                 let file = folder.display();
                 tracing::warn!(%file, error = %e, "old output of a task cannot be removed");

@@ -4,6 +4,8 @@
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+use synod_disk::{Cache, Claim, Class};
 
 /// Bytes of one file.
 const FILE_BYTES: u64 = 4 << 20;
@@ -87,13 +89,36 @@ impl Writer {
         Ok(())
     }
 
+    /// Claims disk space. The stream's own older files give way, since this process can evict nothing else.
+    fn claim(&self, bytes: usize) -> io::Result<Claim> {
+        loop {
+            let refused = match synod_disk::claim(&self.folder, Class::Logs, bytes as u64) {
+                Err(e) if e.kind() == io::ErrorKind::StorageFull => e,
+                claimed => return claimed,
+            };
+            let [oldest, _, ..] = starts(&self.folder, self.stream)?[..] else {
+                return Err(refused);
+            };
+            self.remove(oldest)?;
+        }
+    }
+
+    fn remove(&self, start: u64) -> io::Result<()> {
+        match std::fs::remove_file(file_of(&self.folder, self.stream, start)) {
+            // The agent has evicted it.
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    }
+
     fn write_into_file(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let _claim = self.claim(bytes.len())?;
         let file = match &mut self.file {
             Some(file) => file,
             None => {
                 let all = starts(&self.folder, self.stream)?;
                 for old in all.iter().take((all.len() + 1).saturating_sub(FILES_MAX)) {
-                    std::fs::remove_file(file_of(&self.folder, self.stream, *old))?;
+                    self.remove(*old)?;
                 }
                 let new = File::create(file_of(&self.folder, self.stream, self.written))?;
                 self.file.insert(new)
@@ -101,6 +126,42 @@ impl Writer {
         };
         file.write_all(bytes)
     }
+}
+
+/// The output of all tasks in a node's folder, which gives way when the disk is nearly full.
+pub(crate) struct OutputCache(pub PathBuf);
+
+impl Cache for OutputCache {
+    fn dir(&self) -> &Path {
+        &self.0
+    }
+
+    fn entries(&self) -> Vec<(SystemTime, PathBuf)> {
+        let mut entries = Vec::new();
+        for task in std::fs::read_dir(&self.0).into_iter().flatten().flatten() {
+            let folder = task.path();
+            for stream in [Stream::Stdout, Stream::Stderr] {
+                let mut starts = starts(&folder, stream).unwrap_or_default();
+                if may_be_running(&folder) {
+                    // Its keeper writes to the last file.
+                    starts.pop();
+                }
+                let files = starts.into_iter().map(|start| file_of(&folder, stream, start));
+                let dated = |file: PathBuf| Some((file.metadata().ok()?.modified().ok()?, file));
+                entries.extend(files.filter_map(dated));
+            }
+        }
+        entries
+    }
+
+    fn evict(&self, entry: &Path) -> io::Result<bool> {
+        std::fs::remove_file(entry).map(|()| true)
+    }
+}
+
+/// Whether the task in this folder may still run: its keeper's socket is removed only after its end.
+pub(crate) fn may_be_running(folder: &Path) -> bool {
+    folder.join(crate::keeper::SOCKET).try_exists().unwrap_or(true)
 }
 
 /// How many bytes were written to a stream.
@@ -137,6 +198,23 @@ pub fn read(folder: &Path, stream: Stream, from: u64) -> io::Result<(u64, Vec<u8
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn all_output_can_be_evicted_except_the_file_that_a_task_writes() {
+        let node = tempfile::tempdir().expect("a folder");
+        let (ended, running) = (node.path().join("a.0.1"), node.path().join("b.0.2"));
+        for task in [&ended, &running] {
+            std::fs::create_dir(task).expect("a folder");
+            Writer::with_files_of(task, Stream::Stdout, 10).write(&[0; 25]).expect("room");
+        }
+        std::fs::write(running.join(crate::keeper::SOCKET), "").expect("a file");
+        let cache = OutputCache(node.path().to_owned());
+        for (_, file) in cache.entries() {
+            assert!(cache.evict(&file).expect("it is removed"));
+        }
+        let left = [&ended, &running].map(|task| starts(task, Stream::Stdout).expect("a folder"));
+        assert_eq!(left, [vec![], vec![20]]);
+    }
 
     #[test]
     fn the_latest_is_kept_and_read_from_any_place() {

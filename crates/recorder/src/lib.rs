@@ -152,6 +152,7 @@ impl Recorder {
                 options.read(true).write(true).create(true).truncate(false).open(dir.join(name))?;
             if file.metadata()?.len() != size {
                 file.set_len(0)?;
+                let _claim = synod_disk::claim(dir, synod_disk::Class::Logs, size)?;
                 // Where a file system cannot do that, the disk may fill up first.
                 let flags = rustix::fs::FallocateFlags::empty();
                 match rustix::fs::fallocate(&file, flags, 0, size) {

@@ -58,7 +58,7 @@ impl Written {
     /// The records that go with the object that names it.
     pub fn record(&self, change: &mut Change) -> Outcome<()> {
         if self.blob.made() + UNNAMED_MAX < time::now() {
-            // Its copies may be removed before long.
+            // Its files are about to be quarantined.
             let hours = UNNAMED_MAX / 3_600_000;
             let message = format!("The upload took more than {hours} hours: send it in parts.");
             return Err(Refused::bad("RequestTimeout", message));
@@ -74,9 +74,18 @@ impl Written {
 
     /// No object will name it.
     pub fn discard(self, hub: &Arc<Hub>) {
-        let hub = hub.clone();
-        tokio::spawn(async move { hub.remove(&[self.blob], &self.nodes).await });
+        discard(hub, self.blob, self.nodes);
     }
+}
+
+/// Has these nodes delete a blob that this node wrote and will never record.
+fn discard(hub: &Arc<Hub>, blob: BlobId, nodes: Vec<String>) {
+    let hub = hub.clone();
+    tokio::spawn(async move {
+        if let Err(e) = hub.remove(&[blob], &nodes).await {
+            tracing::debug!(%blob, error = ?e, "files of a refused upload will be quarantined");
+        }
+    });
 }
 
 impl Writer {
@@ -118,8 +127,9 @@ impl Writer {
         let striper = Striper::new(blob, of).map_err(Refused::internal)?;
         let (hub, failed) = (hub.clone(), Vec::new());
         let mut writer = Writer { hub, blob, striper, of, nodes, open, copies, failed };
-        let label = Label { blob, bucket: bucket.to_owned(), key: key.to_owned(), part: None };
-        let of_part = |part| Label { part: Some([part, of.data, of.parity]), ..label.clone() };
+        let label = Label { upload: writer.hub.upload.clone(), ..Label::new(blob, bucket, key) };
+        let of_part =
+            |part| Label { part: Some([part, of.data, of.parity]), size, ..label.clone() };
         let heads: Vec<Piece> = match of.data {
             1 => vec![(None, image::head(&label))],
             _ => (0..of.parts()).map(|part| (Some(part), image::head(&of_part(part)))).collect(),
@@ -193,6 +203,7 @@ impl Writer {
             }
         }
         if durable.len() < needed {
+            discard(&self.hub, self.blob, durable);
             return Err(self.too_few());
         }
         // The late ones go on; who has to make a copy finds that it is there.

@@ -34,6 +34,10 @@ pub struct Hub {
     pub large: Option<Redundancy>,
     /// What this node has done.
     pub work: Arc<Work>,
+    /// When this node's state was created or restored, in ms since 1970.
+    pub founded: u64,
+    /// The multipart upload and part number that new files are labelled with.
+    pub upload: Option<(String, u32)>,
     transfers: Arc<Semaphore>,
     damaged: mpsc::Sender<BlobId>,
 }
@@ -50,12 +54,20 @@ impl Hub {
         let (name, peers) = (name.to_owned(), Arc::new(Peers::new(keys.clone(), dialler)));
         let transfers = Arc::new(Semaphore::new(TRANSFERS_MAX));
         let work = Arc::default();
-        (Hub { name, keys, store, peers, large: None, work, transfers, damaged }, receiver)
+        let (large, founded, upload) = (None, 0, None);
+        let hub =
+            Hub { name, keys, store, peers, large, work, founded, upload, transfers, damaged };
+        (hub, receiver)
     }
 
     /// The same over another view of the keyspace.
     pub fn with_keys(&self, keys: Arc<dyn Keyspace>) -> Hub {
         Hub { keys, ..self.clone() }
+    }
+
+    /// The same for writing one part of a multipart upload.
+    pub fn for_part(&self, upload: &str, number: u32) -> Arc<Hub> {
+        Arc::new(Hub { upload: Some((upload.to_owned(), number)), ..self.clone() })
     }
 
     /// A place for a body that is sent or received, as long as it lasts.
@@ -71,19 +83,6 @@ impl Hub {
     pub fn is_damaged(&self, blob: BlobId) {
         if self.work.lost_for(blob).is_none() {
             let _ = self.damaged.try_send(blob);
-        }
-    }
-
-    /// Blobs that no object came to name, or that none names any more: their holders remove them.
-    pub async fn remove(&self, blobs: &[BlobId], nodes: &[String]) {
-        for node in nodes {
-            let done = match *node == self.name {
-                true => crate::serve::remove(self, blobs).await.map_err(|e| e.to_string()),
-                false => self.peers.remove(node, blobs).await,
-            };
-            if let Err(e) = done {
-                tracing::debug!(node, error = %e, "copies that nobody needs are removed later");
-            }
         }
     }
 

@@ -38,6 +38,19 @@ pub struct Label {
     /// Of a blob that is kept in parts: which one this is, and how many have data and parity.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub part: Option<[usize; 3]>,
+    /// The length of a blob that is kept in parts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size: Option<u64>,
+    /// The ID of the multipart upload that the blob was written for, and its part number there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upload: Option<(String, u32)>,
+}
+
+impl Label {
+    /// The label of a whole copy that was written by a single request.
+    pub fn new(blob: BlobId, bucket: &str, key: &str) -> Label {
+        Label { blob, bucket: bucket.into(), key: key.into(), part: None, size: None, upload: None }
+    }
 }
 
 /// Frames of so much data.
@@ -269,7 +282,7 @@ pub mod tests {
     /// An image of so many bytes, and these bytes.
     pub fn image(blob: BlobId, size: usize) -> (Vec<u8>, Vec<u8>) {
         let data: Vec<u8> = (0..size).map(|n| (n * 7 + n / 251) as u8).collect();
-        let label = Label { blob, bucket: "b".into(), key: "k".into(), part: None };
+        let label = Label::new(blob, "b", "k");
         let (mut out, mut encoder) = (head(&label).to_vec(), Encoder::new(blob));
         for piece in data.chunks(50_000) {
             let mut piece = Bytes::copy_from_slice(piece);

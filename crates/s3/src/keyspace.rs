@@ -13,6 +13,7 @@
 //! | `upload/BUCKET/KEY\0ID`, `part/ID/NUMBER` | [`Upload`], [`Part`] |
 //! | `blob/ID` | [`Blob`]: who holds the copies |
 //! | `repair/NODE/ID` | a copy that a node has to make or to check |
+//! | `repair/NODE/x-dead-ID` | a tombstone: dead blobs whose files that node has to delete |
 //! | `trash/TIME-ID` | blobs whose objects are gone |
 
 use crate::access::{Grant, Owner};

@@ -7,18 +7,21 @@
 //! - An object is acknowledged when enough copies of its bytes are durable and its head is agreed on.
 //! - An object changes in one transaction, which also decides the conditions of the request.
 //! - A reader gets the bytes that were written, or an error: never fewer, never others.
+//! - A file is deleted only with proof that it is dead; without a record it is quarantined.
 //! - Memory does not grow with an object's size.
 //!
 //! **Must not know**: consensus, how the keyspace is stored.
 
 mod access;
 mod attributes;
+mod audit;
 mod blob_id;
 mod block;
 mod buckets;
 mod buffers;
 mod chunks;
 pub mod client;
+mod collect;
 mod conditions;
 mod copies;
 mod copy;
@@ -47,9 +50,12 @@ mod payload;
 mod peers;
 mod pieces;
 mod policy;
+mod probe;
 mod publish;
+mod quarantine;
 mod query;
 mod read;
+mod recover;
 mod registry;
 mod repair;
 mod router;
@@ -75,11 +81,14 @@ mod work;
 mod xml;
 
 pub use access::Right;
+pub use blob_id::BlobId;
 pub use explain::{Explained, Held, Piece};
 pub use holders::Holders;
 pub use keyspace::{
     ACCESS, Access, Change, Fault, Keyspace, Later, Node, Pair, ROOT, Rights, Snapshot, of_bucket,
 };
+pub use quarantine::{DISCARDED_MAX, QuarantinePage, QuarantineRequest, Quarantined};
+pub use recover::Recovered;
 pub use registry::BUCKET as IMAGES;
 pub use scrub::Scrub;
 pub use sign::presign;

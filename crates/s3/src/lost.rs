@@ -6,6 +6,7 @@ use crate::keyspace::{self as keys, Change, Fault, Node};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use synod_coord::prefix_range;
 use synod_coord::txn::{one, written_at};
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
@@ -42,7 +43,8 @@ pub async fn watch(hub: Arc<Hub>) {
 }
 
 async fn look(hub: &Hub, silent: &mut Since, removed: &mut Since) -> Result<(), Fault> {
-    for (name, _) in hub.peers.nodes().await?.into_iter().filter(|(name, _)| *name != hub.name) {
+    for (name, _) in hub.peers.registered().await?.into_iter().filter(|(name, _)| *name != hub.name)
+    {
         // One of an older version answers that it does not know the question.
         let names = [name.clone()];
         let answers =
@@ -58,6 +60,7 @@ async fn look(hub: &Hub, silent: &mut Since, removed: &mut Since) -> Result<(), 
         change.conditions.push(written_at(pair.key.to_vec(), pair.revision));
         if is_removed {
             change.deletes.push(one(pair.key.to_vec()));
+            change.deletes.push(prefix_range(&keys::repairs(&name)));
         } else if !known.lost {
             change.put(pair.key.to_vec(), &Node { lost: true, ..known });
         }

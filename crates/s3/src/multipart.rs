@@ -113,7 +113,15 @@ pub async fn part(call: &Call, body: Incoming, checked: Checked) -> Outcome<Resp
     };
     let wanted = upload.sum.map(|(kind, _)| kind);
     let payload = Payload::new(body, &call.head.headers, checked, wanted)?;
-    let (written, sums) = store(call, payload).await?;
+    let labelling = Call {
+        hub: call.hub.for_part(id(call), number),
+        head: call.head.clone(),
+        query: call.query.clone(),
+        bucket: call.bucket.clone(),
+        key: call.key.clone(),
+        who: call.who.clone(),
+    };
+    let (written, sums) = store(&labelling, payload).await?;
     let part = record(call, number, written, &sums).await?;
     let mut response = Response::new(Body::empty());
     let head = Head { etag: part.etag, sums: part.sums, ..Head::default() };

@@ -116,7 +116,7 @@ pub async fn compute(
     let text = |e: std::io::Error| e.to_string();
     let mut writing = beside(move || store.begin(blob)).await.map_err(text)?;
     let part = Some([own, record.data, record.nodes.len() - record.data]);
-    let mut label = Label { blob, bucket: String::new(), key: String::new(), part };
+    let mut label = Label { part, size: Some(record.size), ..Label::new(blob, "", "") };
     for node in record.nodes.iter().filter(|node| **node != hub.name) {
         if let Ok(other) = hub.peers.label(node, blob).await {
             label = Label { part, ..other };

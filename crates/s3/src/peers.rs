@@ -7,6 +7,8 @@ use crate::dial::Dialler;
 use crate::image::{LABEL_MAX, Label};
 use crate::keyspace::{self as keys, Fault, Keyspace, Node, Secret};
 use crate::pieces::Pieces;
+use crate::probe::{Depth, FileReport};
+use crate::quarantine::NodePage;
 use crate::time;
 use crate::work::Status;
 use bytes::Bytes;
@@ -30,6 +32,10 @@ pub const PROOF: &str = "x-synod-proof";
 const PROOF_WITHIN: u64 = 15 * 60;
 /// For the beginning of an answer, when all was sent.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+/// For an answer that takes reading a whole file, or all records.
+const SCAN_WITHIN: Duration = Duration::from_secs(300);
+/// Bytes of a page of quarantined files.
+const JSON_MAX: usize = 64 << 20;
 /// For what a node tells of itself.
 const TOLD_WITHIN: Duration = Duration::from_secs(2);
 /// A node that did not answer is not asked first for so long.
@@ -79,6 +85,13 @@ impl Peers {
 
     /// All nodes that keep copies, by name.
     pub async fn nodes(&self) -> Result<Vec<(String, Node)>, Fault> {
+        let mut nodes = self.registered().await?;
+        nodes.retain(|(name, _)| self.keys.is_member(name));
+        Ok(nodes)
+    }
+
+    /// The same with nodes that were removed, or that belong to the cluster of a restored snapshot.
+    pub async fn registered(&self) -> Result<Vec<(String, Node)>, Fault> {
         let prefix = keys::node("");
         let end = keys::end_of(&prefix);
         let pairs = self.keys.page(prefix.clone(), end, NODES_MAX).await?;
@@ -216,7 +229,52 @@ impl Peers {
         serde_json::from_slice(&words).map_err(|e| e.to_string())
     }
 
-    /// Has a node remove copies that nothing names.
+    async fn ask_json<T: serde::de::DeserializeOwned>(
+        &self,
+        node: &str,
+        (method, path): (Method, &str),
+        body: Body,
+        within: Duration,
+    ) -> Result<T, String> {
+        let answer = self.ask(node, method, path, body, Some(within)).await?;
+        let json = http_body_util::Limited::new(answer.into_body(), JSON_MAX).collect();
+        let json = tokio::time::timeout(within, json).await.map_err(|e| e.to_string())?;
+        serde_json::from_slice(&json.map_err(|e| e.to_string())?.to_bytes())
+            .map_err(|e| e.to_string())
+    }
+
+    /// A node's report on its file of a blob.
+    pub async fn report(
+        &self,
+        node: &str,
+        blob: BlobId,
+        depth: Depth,
+    ) -> Result<FileReport, String> {
+        let (path, within) = match depth {
+            Depth::Header => (format!("report/{blob}"), ANSWER_WITHIN),
+            Depth::Content => (format!("report/{blob}?content"), SCAN_WITHIN),
+        };
+        self.ask_json(node, (Method::GET, &path), Body::empty(), within).await
+    }
+
+    /// A page of a node's quarantined files.
+    pub async fn quarantined(&self, node: &str, from: u8) -> Result<NodePage, String> {
+        let path = format!("quarantine?from={from}");
+        self.ask_json(node, (Method::GET, &path), Body::empty(), SCAN_WITHIN).await
+    }
+
+    /// Has a node delete quarantined files, and returns their number.
+    pub async fn discard(&self, node: &str, blobs: &[BlobId]) -> Result<u64, String> {
+        let list = serde_json::to_vec(blobs).map_err(|e| e.to_string())?;
+        self.ask_json(node, (Method::POST, "discard"), list.into(), SCAN_WITHIN).await
+    }
+
+    /// Has a node compare its files with the records soon.
+    pub async fn request_round(&self, node: &str) -> Result<(), String> {
+        self.ask(node, Method::POST, "round", Body::empty(), Some(TOLD_WITHIN)).await.map(drop)
+    }
+
+    /// Has a node delete the files of dead blobs.
     pub async fn remove(&self, node: &str, blobs: &[BlobId]) -> Result<(), String> {
         let list = serde_json::to_vec(blobs).map_err(|e| e.to_string())?;
         self.ask(node, Method::POST, "remove", list.into(), Some(ANSWER_WITHIN)).await.map(drop)

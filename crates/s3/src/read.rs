@@ -7,11 +7,12 @@ use crate::blob_id::BlobId;
 use crate::error::{Outcome, Refused};
 use crate::hub::Hub;
 use crate::image::FRAME_DATA;
-use crate::keyspace::{self as keys, Blob};
+use crate::keyspace::Blob;
 use crate::parts::Parts;
 use crate::pieces::Pieces;
 use crate::source::{Source, Stop};
 use bytes::Bytes;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use synod_blob::reading_order;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -25,6 +26,17 @@ pub fn read(
     to: u64,
     place: OwnedSemaphorePermit,
 ) -> Pieces {
+    read_with(hub, pieces, BTreeMap::new(), (from, to), place)
+}
+
+/// The same with the records of blobs that the keyspace does not have.
+pub fn read_with(
+    hub: &Arc<Hub>,
+    pieces: Vec<(BlobId, u64)>,
+    mut records: BTreeMap<BlobId, Blob>,
+    (from, to): (u64, u64),
+    place: OwnedSemaphorePermit,
+) -> Pieces {
     let hub = hub.clone();
     Pieces::made(Some(to - from), |out| async move {
         let _place = place;
@@ -36,7 +48,7 @@ pub fn read(
             if first < last {
                 let next = first / FRAME_DATA as u64;
                 let mut part = Part { hub: &hub, blob, size, first, last, next, out: &out };
-                match part.read().await {
+                match part.read(records.remove(&blob)).await {
                     Ok(()) => {}
                     Err(Stop::Unwanted) => return,
                     Err(Stop::Missing(why) | Stop::Failed(why)) => {
@@ -67,12 +79,22 @@ struct Part<'a> {
 }
 
 impl Part<'_> {
-    async fn read(&mut self) -> Result<(), Stop> {
+    async fn record(&self) -> Result<Blob, Stop> {
         let failed = |fault| Stop::Failed(format!("The keyspace says: {fault:?}."));
-        let record = self.hub.keys.get(keys::blob(self.blob)).await.map_err(failed)?;
-        let record = record
-            .ok_or_else(|| Stop::Failed("The object was deleted while it was read.".into()))?;
-        let record: Blob = keys::decode(&record).map_err(failed)?;
+        if let Some((record, _)) = self.hub.blob_record(self.blob).await.map_err(failed)? {
+            return Ok(record);
+        }
+        // The next round finds out which of the two it is.
+        self.hub.work.request_round();
+        let why = "The object was deleted while it was read, or the record of its data is lost.";
+        Err(Stop::Failed(why.into()))
+    }
+
+    async fn read(&mut self, record: Option<Blob>) -> Result<(), Stop> {
+        let record = match record {
+            Some(record) => record,
+            None => self.record().await?,
+        };
         if record.data > 1 {
             return self.of_parts(&record).await;
         }

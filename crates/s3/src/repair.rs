@@ -1,7 +1,8 @@
-//! What a node does by itself: it makes the copies that it should have and has not, and removes what
-//! no object names.
+//! What a node does by itself: it makes the copies that it should have and has not, and runs the
+//! garbage collection and the audit.
 
 use crate::blob_id::BlobId;
+use crate::collect::{Settled, tombstones};
 use crate::hub::Hub;
 use crate::keyspace::{self as keys, Blob, Change, Fault, Node, Pair};
 use crate::parts::compute;
@@ -27,16 +28,14 @@ const TRASH_EVERY: Duration = Duration::from_secs(30);
 const TRASH_KEPT: u64 = 3_600_000;
 /// A blob that no object names may still get its object until it is so old, ms.
 pub const UNNAMED_MAX: u64 = 12 * 3_600_000;
-/// What no object names is removed when it is so old, ms.
-const ORPHAN_AFTER: u64 = 2 * UNNAMED_MAX;
 /// Copies are made no faster, so that clients and the journal find the disk free.
 const REPAIR_BYTES_A_SECOND: u64 = 100 << 20;
 /// In so many hours every copy is read once: in 30 days.
 const HOURS_OF_A_SCRUB: u64 = 720;
 const HOUR_MS: u64 = 3_600_000;
 const PAGE: usize = 500;
-/// Blobs that are removed by one transaction and one request.
-const REMOVED_AT_ONCE: usize = 100;
+/// The pause between two audits is at least this many times as long as one audit.
+const AUDIT_PAUSE_FACTOR: u32 = 10;
 /// Lost copies that are looked at between other work.
 const LOOKED_AT_ONCE: usize = 20;
 const TELL_EVERY: Duration = Duration::from_secs(10);
@@ -48,6 +47,7 @@ pub async fn run(hub: Arc<Hub>, mut damaged: mpsc::Receiver<BlobId>) {
     let read_until = time::now() / HOUR_MS - 1;
     let mut repair = Repair::new(hub, REPAIR_BYTES_A_SECOND, read_until);
     let (mut next_round, mut known) = (Instant::now(), Vec::new());
+    let (mut last_round, mut next_audit) = (Instant::now(), Instant::now());
     let store = repair.hub.store.clone();
     tokio::spawn(beside(move || store.count()));
     loop {
@@ -63,6 +63,12 @@ pub async fn run(hub: Arc<Hub>, mut damaged: mpsc::Receiver<BlobId>) {
                 tracing::debug!(error = ?e, "missing copies are counted later");
             }
         }
+        if repair.hub.work.take_round_request() {
+            next_round = next_round.min(last_round + ROUND_AGAIN);
+        }
+        if let Err(e) = repair.hub.apply_tombstones().await {
+            tracing::debug!(error = ?e, "files of deleted objects are removed later");
+        }
         if Instant::now() >= next_round || repair.hub.work.scrub().runs() {
             match repair.round().await {
                 Ok(true) => {
@@ -73,6 +79,14 @@ pub async fn run(hub: Arc<Hub>, mut damaged: mpsc::Receiver<BlobId>) {
                 // A node that has just started may wait for a leader.
                 Err(e) => tracing::debug!(error = ?e, "copies are compared later"),
             }
+            last_round = Instant::now();
+        }
+        if repair.hub.work.suspects_loss() && Instant::now() >= next_audit {
+            let begun = Instant::now();
+            if let Err(e) = repair.hub.audit().await {
+                tracing::debug!(error = ?e, "unreadable objects are counted later");
+            }
+            next_audit = Instant::now() + ROUND_AGAIN.max(begun.elapsed() * AUDIT_PAUSE_FACTOR);
         }
         if let Err(e) = repair.forget().await {
             tracing::debug!(error = ?e, "lost copies are looked for later");
@@ -94,10 +108,9 @@ pub async fn run(hub: Arc<Hub>, mut damaged: mpsc::Receiver<BlobId>) {
 
 /// Empties the trash, until it is dropped.
 pub async fn empty(hub: Arc<Hub>) {
-    let mut repair = Repair::new(hub, REPAIR_BYTES_A_SECOND, 0);
     loop {
         tokio::time::sleep(TRASH_EVERY).await;
-        if let Err(e) = repair.empty_trash(time::now().saturating_sub(TRASH_KEPT)).await {
+        if let Err(e) = hub.empty_trash(time::now().saturating_sub(TRASH_KEPT)).await {
             tracing::warn!(error = ?e, "the data of deleted objects are removed later");
         }
     }
@@ -157,7 +170,7 @@ impl Repair {
     /// Makes the copies that were late or failed when their objects were written.
     async fn notes(&mut self) -> Result<(), Fault> {
         let prefix = keys::repairs(&self.hub.name);
-        let notes = self.hub.keys.page(prefix.clone(), keys::end_of(&prefix), PAGE).await?;
+        let notes = self.hub.keys.page(prefix.clone(), tombstones(&self.hub.name), PAGE).await?;
         self.hub.work.misses(notes.len());
         for note in notes {
             let name = String::from_utf8_lossy(&note.key[prefix.len()..]).into_owned();
@@ -193,9 +206,11 @@ impl Repair {
         Ok(())
     }
 
-    /// Makes every copy that should be here and is not, and removes files that nothing names. Whether
-    /// all copies are here now.
+    /// Makes every copy that should be here and is not, after adopting the files that are here already.
+    /// Whether nothing is left to do.
     async fn round(&mut self) -> Result<bool, Fault> {
+        let audit = self.hub.audit().await?;
+        let decided = self.hub.survey().await?;
         self.hub.keys.barrier().await?;
         let (end, begun) = (keys::end_of(&keys::blobs()), Instant::now());
         let (mut from, mut told) = (keys::blobs(), Instant::now());
@@ -205,6 +220,7 @@ impl Repair {
         let scrub = self.hub.work.scrub().runs();
         if scrub {
             self.hub.work.scrub().begin();
+            self.hub.scrubbed_records(&audit);
         }
         loop {
             let page = self.hub.keys.page(from, end.clone(), PAGE).await?;
@@ -258,8 +274,7 @@ impl Repair {
         if scrub {
             self.hub.work.scrub().ended = time::now();
         }
-        self.remove_orphans(time::now().saturating_sub(ORPHAN_AFTER)).await?;
-        Ok(failed == 0)
+        Ok(failed == 0 && decided)
     }
 
     /// Gives a blob to other holders if nodes have come or gone. Of several nodes that do so at once, one does.
@@ -356,6 +371,12 @@ impl Repair {
             _ => {}
         }
         if record.data > 1 {
+            // The file may be another part, which a restore has brought here.
+            match self.hub.settle(blob).await.map_err(|e| format!("{e:?}"))? {
+                Settled::Adopted => return Ok(Mended::Whole),
+                Settled::Undecided => return Err("the file here is another part".into()),
+                Settled::Removed | Settled::Kept => {}
+            }
             let size = compute(&self.hub, blob, record, own, &mut self.pace).await?;
             self.hub.work.made(size);
             return Ok(Mended::Copied(size));
@@ -383,47 +404,6 @@ impl Repair {
             true => "no other node has a copy".into(),
             false => why.join("; "),
         })
-    }
-
-    /// Removes the data of objects that were deleted or replaced before this time.
-    async fn empty_trash(&mut self, before: u64) -> Result<(), Fault> {
-        let (from, end) = (keys::all_trash(), keys::trash(before, BlobId([0; 16])));
-        for entry in self.hub.keys.page(from, end, PAGE).await? {
-            let blobs: Vec<BlobId> = keys::decode(&entry)?;
-            for some in blobs.chunks(REMOVED_AT_ONCE) {
-                let (mut nodes, mut change) = (Vec::new(), Change::default());
-                for blob in some {
-                    let pair = self.hub.keys.get(keys::blob(*blob)).await?;
-                    let record = pair.map(|pair| keys::decode::<Blob>(&pair)).transpose()?;
-                    nodes.extend(record.into_iter().flat_map(|record| record.nodes));
-                    change.deletes.push(one(keys::blob(*blob)));
-                }
-                nodes.sort();
-                nodes.dedup();
-                self.hub.keys.commit(change).await?;
-                // Who does not hear of it finds files that nothing names.
-                self.hub.remove(some, &nodes).await;
-            }
-            let change = Change { deletes: vec![one(entry.key.to_vec())], ..Change::default() };
-            self.hub.keys.commit(change).await?;
-        }
-        Ok(())
-    }
-
-    /// Removes copies of blobs that were made before this time and that no object came to name: the
-    /// node that took them died, or this one was away when their object was deleted.
-    async fn remove_orphans(&mut self, before: u64) -> Result<(), Fault> {
-        for folder in 0..=u8::MAX {
-            let store = self.hub.store.clone();
-            let found = beside(move || store.list(folder)).await;
-            let found = found.map_err(|e| Fault::Unavailable(e.to_string()))?;
-            let old: Vec<BlobId> = found.into_iter().filter(|blob| blob.made() < before).collect();
-            for some in old.chunks(REMOVED_AT_ONCE) {
-                let removed = crate::serve::remove(&self.hub, some).await;
-                removed.map_err(|e| Fault::Unavailable(e.to_string()))?;
-            }
-        }
-        Ok(())
     }
 }
 

@@ -1,6 +1,6 @@
 //! What is lost comes back.
 
-use super::{HOURS_OF_A_SCRUB, Repair, is_due};
+use super::{HOURS_OF_A_SCRUB, is_due};
 use crate::blob_id::BlobId;
 use crate::hub::Hub;
 use crate::keyspace::Change;
@@ -141,7 +141,7 @@ async fn an_object_in_parts_outlives_two_of_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_no_object_names_is_removed_and_nothing_else() {
+async fn deleted_and_replaced_data_is_removed_and_nothing_else() {
     let nodes = Nodes::start().await;
     nodes.put("/b/old", b"one").await;
     nodes.put("/b/old", b"two").await;
@@ -152,25 +152,13 @@ async fn what_no_object_names_is_removed_and_nothing_else() {
 
     // A node of its own does what one of the three does later.
     let store = Store::open(&nodes.folder("d")).expect("a store");
-    let (hub, _damaged) =
-        Hub::new("d", nodes.keys.clone(), crate::dial::Dialler(None), store.clone());
-    let mut repair = Repair::new(Arc::new(hub), 1 << 30, 0);
-    repair.empty_trash(time::now() - 60_000).await.expect("nothing is so old");
+    let (hub, _damaged) = Hub::new("d", nodes.keys.clone(), crate::dial::Dialler(None), store);
+    hub.empty_trash(time::now() - 60_000).await.expect("nothing is so old");
     assert_eq!(nodes.count(&keys::all_trash()), 2);
-    repair.empty_trash(time::now() + 1).await.expect("emptied");
+    hub.empty_trash(time::now() + 1).await.expect("emptied");
     assert_eq!((nodes.count(&keys::all_trash()), nodes.count(&keys::blobs())), (0, 2));
     assert!(["a", "b", "c"].iter().all(|n| copies(&nodes.folder(n)).len() == 2));
     assert_eq!(nodes.ask(1, Method::GET, "/b/old", &[], b"").await.1, "two");
-
-    let orphan = BlobId::new(1_000);
-    let (image, _) = crate::image::tests::image(orphan, 10);
-    let writing = store.begin(orphan).expect("a file");
-    let writing = writing.write(&[image.into()]).await.expect("room");
-    writing.finish().expect("durable");
-    repair.remove_orphans(1_000).await.expect("it is not older");
-    assert_eq!(copies(&nodes.folder("d")).len(), 1);
-    repair.remove_orphans(1_001).await.expect("removed");
-    assert_eq!(copies(&nodes.folder("d")).len(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

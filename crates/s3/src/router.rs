@@ -26,7 +26,7 @@ const KEY_BYTES_MAX: usize = 1_024;
 
 /// Parameters that make another operation of a request. Those that are not built must be refused: to
 /// pass them over would do something else than was asked for.
-const OPERATIONS: [&str; 49] = [
+const OPERATIONS: [&str; 50] = [
     "abac",
     "accelerate",
     "acl",
@@ -68,6 +68,7 @@ const OPERATIONS: [&str; 49] = [
     "synod-explain",
     "synod-holders",
     "synod-key",
+    "synod-quarantine",
     "synod-scrub",
     "tagging",
     "torrent",
@@ -201,6 +202,7 @@ async fn of_all(call: &Call, named: &str, body: Incoming) -> Outcome<Response<Bo
     match (call.head.method.as_str(), named) {
         ("GET", "") => buckets::list(call).await,
         ("GET", "synod-key") => users::key(call).await,
+        ("POST", "synod-quarantine") => crate::quarantine::answer(call, body).await,
         ("GET" | "POST", "synod-scrub") => scrub::answer(call).await,
         _ => unknown(call, "the service", named, body).await,
     }

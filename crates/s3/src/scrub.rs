@@ -1,6 +1,7 @@
 //! A check of all copies that somebody asks for: every byte is read, and what is missing or damaged is
 //! made again.
 
+use crate::audit::Audit;
 use crate::blob_id::BlobId;
 use crate::error::{Outcome, Refused};
 use crate::hub::Hub;
@@ -75,6 +76,16 @@ impl Hub {
         scrub.why.extend(why);
     }
 
+    /// Counts objects without a record of their data as failures: they have no copies to check.
+    pub fn scrubbed_records(&self, audit: &Audit) {
+        if audit.unrecorded > 0 {
+            let mut scrub = self.work.scrub();
+            scrub.failed += audit.unrecorded;
+            let names = audit.names.iter().take(TOLD_MAX.min(audit.unrecorded as usize));
+            scrub.why.extend(names.map(|name| format!("{name}: its data is lost")));
+        }
+    }
+
     /// Whose data these are, as far as any holder can say it.
     async fn whose(&self, blob: BlobId, record: &Blob) -> String {
         let label = self.label(blob, record).await;
@@ -112,7 +123,7 @@ impl Hub {
 
     async fn label(&self, blob: BlobId, record: &Blob) -> Option<Label> {
         if let Some((bucket, key)) = record.object.clone() {
-            return Some(Label { blob, bucket, key, part: None });
+            return Some(Label::new(blob, &bucket, &key));
         }
         let store = self.store.clone();
         let mut label = beside(move || store.label(blob)).await.ok();

@@ -4,9 +4,10 @@ use crate::blob_id::BlobId;
 use crate::error::Refused;
 use crate::hub::Hub;
 use crate::image::{self, Checker};
-use crate::keyspace::{self as keys, Blob, Fault, Secret};
+use crate::keyspace::{self as keys, Fault, Secret};
 use crate::peers::{OWN, PROOF, is_proof, words};
 use crate::pieces::Pieces;
+use crate::probe::Depth;
 use crate::query::Query;
 use crate::store::{READ_FRAMES, Reading, beside, is_lost};
 use bytes::Bytes;
@@ -52,25 +53,48 @@ fn wrong(what: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, what.into())
 }
 
+fn json(value: &impl serde::Serialize) -> io::Result<Response<Body>> {
+    Ok(Response::new(serde_json::to_vec(value).map_err(io::Error::other)?.into()))
+}
+
+/// Answers a request that is about the whole node.
+async fn about_node(
+    hub: &Hub,
+    (method, path): (&Method, &str),
+    query: &Query,
+    body: Incoming,
+) -> io::Result<Response<Body>> {
+    let fault = |fault: Fault| io::Error::other(format!("{fault:?}"));
+    let body = synod_http::whole(body, LIST_MAX).await.map_err(|e| wrong(e.to_string()))?;
+    let blobs = || serde_json::from_slice::<Vec<BlobId>>(&body).map_err(|e| wrong(e.to_string()));
+    match (method, path) {
+        (&Method::POST, "remove") => hub.remove_dead(&blobs()?).await.map_err(fault)?,
+        (&Method::POST, "round") => hub.work.request_round(),
+        (&Method::POST, "discard") => return json(&hub.discard(&blobs()?).await.map_err(fault)?),
+        (&Method::GET, "quarantine") => {
+            let from = query.get("from").and_then(|from| from.parse().ok());
+            let from = from.ok_or_else(|| wrong("no folder"))?;
+            return json(&hub.quarantined(from).await.map_err(fault)?);
+        }
+        (_, "status") => {
+            if method == Method::POST {
+                hub.begin_scrub();
+            }
+            return json(&hub.status());
+        }
+        _ => return Err(wrong("no such path")),
+    }
+    Ok(Response::new(Body::empty()))
+}
+
 async fn answer_node(hub: &Arc<Hub>, request: Request) -> io::Result<Response<Body>> {
     let (head, body) = request.into_parts();
     let path = head.uri.path().strip_prefix(OWN).unwrap_or_default();
-    if (&head.method, path) == (&Method::POST, "remove") {
-        let list = synod_http::whole(body, LIST_MAX).await.map_err(|e| wrong(e.to_string()))?;
-        let blobs: Vec<BlobId> = serde_json::from_slice(&list).map_err(|e| wrong(e.to_string()))?;
-        remove(hub, &blobs).await?;
-        return Ok(Response::new(Body::empty()));
-    }
-    if path == "status" {
-        if head.method == Method::POST {
-            hub.begin_scrub();
-        }
-        let status = serde_json::to_vec(&hub.status()).map_err(io::Error::other)?;
-        return Ok(Response::new(status.into()));
-    }
-    let (what, blob) = path.split_once('/').ok_or_else(|| wrong("no such path"))?;
-    let blob: BlobId = blob.parse().map_err(wrong)?;
     let query = Query::read(head.uri.query().unwrap_or_default()).map_err(|e| wrong(e.message))?;
+    let Some((what, blob)) = path.split_once('/') else {
+        return about_node(hub, (&head.method, path), &query, body).await;
+    };
+    let blob: BlobId = blob.parse().map_err(wrong)?;
     let number = |name| query.get(name).and_then(|text| text.parse::<u64>().ok());
     let part = number("part").map(|part| part as usize);
     match (&head.method, what) {
@@ -113,8 +137,11 @@ async fn answer_node(hub: &Arc<Hub>, request: Request) -> io::Result<Response<Bo
         }
         (&Method::GET, "label") => {
             let store = hub.store.clone();
-            let label = beside(move || store.label(blob)).await?;
-            Ok(Response::new(serde_json::to_vec(&label).map_err(io::Error::other)?.into()))
+            json(&beside(move || store.label(blob)).await?)
+        }
+        (&Method::GET, "report") => {
+            let depth = if query.has("content") { Depth::Content } else { Depth::Header };
+            json(&hub.report(blob, depth).await?)
         }
         (&Method::GET, "check") => {
             let (copy, why) = check(hub, blob, part).await;
@@ -216,33 +243,6 @@ pub async fn receive(
     let size = checker.finish().map_err(wrong)?;
     beside(move || writing.finish()).await?;
     Ok(size)
-}
-
-/// Removes copies, but none that an object needs: there is none, or other nodes have them all.
-pub async fn remove(hub: &Hub, blobs: &[BlobId]) -> io::Result<()> {
-    let fault = |fault| io::Error::other(format!("{fault:?}"));
-    hub.keys.barrier().await.map_err(fault)?;
-    for blob in blobs.iter().copied() {
-        let record = hub.keys.get(keys::blob(blob)).await.map_err(fault)?;
-        let record = record.map(|pair| keys::decode::<Blob>(&pair)).transpose().map_err(fault)?;
-        if !is_needed(hub, blob, record).await.map_err(fault)? {
-            let store = hub.store.clone();
-            beside(move || store.remove(blob)).await?;
-        }
-    }
-    Ok(())
-}
-
-/// Whether what this node has of a blob may still be of use.
-async fn is_needed(hub: &Hub, blob: BlobId, record: Option<Blob>) -> Result<bool, Fault> {
-    let Some(record) = record else { return Ok(false) };
-    for node in &record.nodes {
-        // Another one may still have to make its own from this.
-        if *node == hub.name || hub.keys.get(keys::repair(node, blob)).await?.is_some() {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }
 
 /// A limit on the bytes of a second.

@@ -28,6 +28,9 @@ pub struct Settings {
     pub name: String,
     /// Where the copies are kept.
     pub dir: PathBuf,
+    /// When the node's state was created or restored, in ms since 1970. No upload from before that time
+    /// can still be running.
+    pub founded: u64,
     /// Where clients and other nodes connect.
     pub listen: Vec<Listen>,
     /// Where the other nodes find it; `None`: at the first address that it listens on, best one
@@ -82,6 +85,7 @@ pub async fn start(settings: Settings, keys: Arc<dyn Keyspace>) -> Result<Object
     let store = Store::open(&dir).map_err(|e| format!("cannot open {}: {e}", dir.display()))?;
     let (mut hub, damaged) = Hub::new(&name, keys, Dialler(settings.tls), store);
     hub.large = settings.large;
+    hub.founded = settings.founded;
     let hub = Arc::new(hub);
     let mut front = Front::new(Open, Vec::new(), Arc::new(settings.counts));
     front.called("s3");

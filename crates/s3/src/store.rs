@@ -1,7 +1,7 @@
 //! The copies that this node keeps, each in a file.
 //!
 //! **Invariants**: a file has its name only when all of it is durable; the keyspace, which is on the
-//! same disk, always has room left.
+//! same disk, always has room left; a file is replaced only by the same copy or part.
 
 use crate::blob_id::{BlobId, random};
 use crate::block::{Block, LARGE, LARGE_MAX};
@@ -16,6 +16,7 @@ use std::io::{self, ErrorKind, IoSliceMut, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
+use synod_disk::{Claim, Class, Space};
 use tokio::sync::Semaphore;
 
 /// Data are synced after so many bytes, and those of one copy at a time: the journal's syncs wait for all that
@@ -23,8 +24,6 @@ use tokio::sync::Semaphore;
 const SYNC_EVERY: usize = LARGE;
 /// Less does not hold up the journal, and the disk syncs many such copies at once.
 const LITTLE: usize = 256 << 10;
-/// What objects leave free of the disk, and at most which part of it: a tenth.
-const RESERVE: u64 = 1 << 30;
 /// Frames that are read at a time.
 pub const READ_FRAMES: u64 = 4;
 
@@ -121,22 +120,17 @@ impl Store {
 
     /// Bytes that objects may still use, and all of the disk.
     pub fn room(&self) -> io::Result<(u64, u64)> {
-        let disk = rustix::fs::statvfs(&*self.dir)?;
-        let (free, all) = (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize);
-        Ok((free.saturating_sub(RESERVE.min(all / 10)), all))
+        let space = Space::of(&self.dir)?;
+        Ok((space.available(Class::Bulk), space.total))
     }
 
-    fn refuse_when_full(&self) -> io::Result<()> {
-        if self.room()?.0 > 0 {
-            return Ok(());
-        }
-        let message = "the disk is full, but for what is left to the keyspace";
-        Err(io::Error::new(ErrorKind::StorageFull, message))
+    fn claim(&self, bytes: usize) -> io::Result<Claim> {
+        synod_disk::claim(&self.dir, Class::Bulk, bytes as u64)
     }
 
     /// Begins a copy.
     pub fn begin(&self, blob: BlobId) -> io::Result<Writing> {
-        self.refuse_when_full()?;
+        self.claim(0)?;
         let unique = u64::from_le_bytes(random());
         let path = self.unfinished().join(format!("{blob}-{unique:016x}"));
         let file = File::options().write(true).create_new(true).open(&path)?;
@@ -263,6 +257,7 @@ impl Writing {
         let syncing = &self.store.syncing;
         let _alone = (syncs && self.unsynced > LITTLE)
             .then(|| syncing.lock().unwrap_or_else(PoisonError::into_inner));
+        let _claim = self.store.claim(self.block.bytes().len())?;
         if is_full && !self.is_direct {
             // Some file systems have no way past their cache.
             self.is_direct = fcntl_setfl(file, OFlags::DIRECT).is_ok();
@@ -285,7 +280,7 @@ impl Writing {
             self.unsynced = 0;
             file.sync_data()?;
         }
-        if is_full { self.store.refuse_when_full() } else { Ok(()) }
+        Ok(())
     }
 
     /// Makes it durable, then gives it its name.
@@ -304,7 +299,16 @@ impl Writing {
             File::open(&*self.store.dir)?.sync_all()?;
         }
         let path = self.store.path(self.blob);
-        let named = || std::fs::rename(&self.path, &path);
+        let named = || {
+            // A node has one file for each blob, and this one may be the last of its part.
+            if let Ok(old) = self.store.label(self.blob)
+                && old.part != read_label(&self.path, &File::open(&self.path)?, self.blob)?.0.part
+            {
+                let message = format!("{} holds another part", path.display());
+                return Err(io::Error::new(ErrorKind::AlreadyExists, message));
+            }
+            std::fs::rename(&self.path, &path)
+        };
         self.store.held.change(&path, self.blob.0[15], named)?;
         File::open(folder)?.sync_all()
     }

@@ -173,7 +173,7 @@ mod tests {
     /// The parts of so many bytes, as frames.
     fn parts(of: Redundancy, data: &[u8]) -> Vec<Vec<Vec<u8>>> {
         let blob = BlobId::new(7);
-        let label = Label { blob, bucket: "b".into(), key: "k".into(), part: None };
+        let label = Label::new(blob, "b", "k");
         let mut striper = Striper::new(blob, of).expect("a codec");
         let mut images = vec![head(&label).to_vec(); of.parts()];
         let mut keep = |pieces: Vec<Piece>| {

@@ -146,6 +146,7 @@ impl Nodes {
         let settings = Settings {
             name: name.into(),
             dir: self.folder(name),
+            founded: time::now(),
             listen,
             url: None,
             tls: None,

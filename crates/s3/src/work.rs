@@ -1,13 +1,15 @@
 //! What a node tells of its copies: how many it has, how full its disk is, and how far it is with
 //! those that it still has to make.
 
+use crate::audit::Audit;
 use crate::blob_id::BlobId;
+use crate::collect::QuarantineTotals;
 use crate::hub::Hub;
 use crate::scrub::Scrub;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
@@ -33,17 +35,49 @@ pub struct Work {
     scrub: Mutex<Scrub>,
     /// Copies that could not be made, and since when that is known.
     lost: Mutex<BTreeMap<BlobId, Instant>>,
+    /// The results of the last survey and the last audit.
+    quarantine: Mutex<QuarantineTotals>,
+    audit: Mutex<Audit>,
+    round_requested: AtomicBool,
     /// Somebody has asked for a check of all copies.
     pub asked: Notify,
 }
 
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 impl Work {
     pub fn scrub(&self) -> MutexGuard<'_, Scrub> {
-        self.scrub.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.scrub)
     }
 
     fn lost(&self) -> MutexGuard<'_, BTreeMap<BlobId, Instant>> {
-        self.lost.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.lost)
+    }
+
+    /// Stores the result of a survey, and returns the previous one.
+    pub fn set_quarantine(&self, totals: QuarantineTotals) -> QuarantineTotals {
+        std::mem::replace(&mut *locked(&self.quarantine), totals)
+    }
+
+    /// Stores the result of an audit, and returns the previous one.
+    pub fn set_audit(&self, audit: Audit) -> Audit {
+        std::mem::replace(&mut *locked(&self.audit), audit)
+    }
+
+    /// Whether some data is known to be lost, or may be.
+    pub fn suspects_loss(&self) -> bool {
+        locked(&self.audit).unreadable > 0 || !self.lost().is_empty()
+    }
+
+    /// Has the node compare its files with the records soon.
+    pub fn request_round(&self) {
+        self.round_requested.store(true, Relaxed);
+    }
+
+    pub fn take_round_request(&self) -> bool {
+        self.round_requested.swap(false, Relaxed)
     }
 
     /// Notes whether this node's copy is whole, or could not be made.
@@ -115,6 +149,16 @@ pub struct Status {
     pub moved: u64,
     /// The last check of all its copies that somebody asked for.
     pub scrub: Scrub,
+    /// Files that no record refers to. They stay until an operator decides.
+    pub quarantined: u64,
+    /// Bytes of data in these files.
+    pub quarantined_bytes: u64,
+    /// Those of these files that belong to the registry and were there before a restore.
+    pub quarantined_image_files: u64,
+    /// Objects whose data this node has found to be lost.
+    pub unreadable: u64,
+    /// The first of these, as `BUCKET/KEY`.
+    pub unreadable_objects: Vec<String>,
 }
 
 /// A node of the cluster, as another one finds it.
@@ -138,7 +182,8 @@ impl Hub {
     pub fn status(&self) -> Status {
         let (copies, bytes) = self.store.held();
         let (of, work) = (|count: &AtomicU64| count.load(Relaxed), &self.work);
-        let lost = work.lost().len() as u64;
+        let (quarantine, audit) = (*locked(&work.quarantine), locked(&work.audit).clone());
+        let lost = work.lost().len() as u64 + audit.unrecorded;
         let missing = of(&work.missing).max(of(&work.wanted).saturating_sub(copies));
         Status {
             copies,
@@ -151,6 +196,11 @@ impl Hub {
             made_bytes: of(&work.bytes),
             moved: of(&work.moved),
             scrub: work.scrub().clone(),
+            quarantined: quarantine.files,
+            quarantined_bytes: quarantine.bytes,
+            quarantined_image_files: quarantine.restored_images,
+            unreadable: audit.unreadable,
+            unreadable_objects: audit.names,
         }
     }
 

@@ -29,6 +29,9 @@ pub const METRICS: &[Family] = &[
     gauge("synod_object_bytes", "Bytes that these take up."),
     gauge("synod_object_free_bytes", "Bytes of the disk that objects may still use."),
     gauge("synod_object_missing_copies", "Copies that this node still has to make."),
+    gauge("synod_object_quarantined_files", "Files on this node that no object refers to."),
+    gauge("synod_object_quarantined_bytes", "Bytes of data in the quarantined files."),
+    gauge("synod_object_unreadable", "Objects whose data this node has found to be lost."),
     counter(
         "synod_object_made_copies_total",
         "Copies that this node has made again: they were late, lost or damaged.",
@@ -87,6 +90,9 @@ impl ObjectsPage {
             ("synod_object_bytes", now.bytes),
             ("synod_object_free_bytes", now.free),
             ("synod_object_missing_copies", now.missing),
+            ("synod_object_quarantined_files", now.quarantined),
+            ("synod_object_quarantined_bytes", now.quarantined_bytes),
+            ("synod_object_unreadable", now.unreadable),
             ("synod_object_made_copies_total", now.made),
             ("synod_object_made_bytes_total", now.made_bytes),
             ("synod_object_moved_copies_total", now.moved),
@@ -149,6 +155,13 @@ fn among_nodes(settings: &Settings) -> Outcome<Option<Arc<Tls>>> {
     Tls::open(options).map(Some)
 }
 
+/// When this node's state was created or restored, in ms since 1970; 0 if that is unknown.
+fn founded(settings: &Settings) -> u64 {
+    let written = settings.data_dir.join("member.json").metadata().and_then(|file| file.modified());
+    let since = written.ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
+    since.map_or(0, |since| since.as_millis() as u64)
+}
+
 /// Starts the node's object store, if it is to have one.
 pub async fn start(
     settings: &Settings,
@@ -176,6 +189,7 @@ pub async fn start(
     let own = synod_s3::Settings {
         name: settings.name.clone(),
         dir: settings.data_dir.join("objects"),
+        founded: founded(settings),
         listen,
         url: Some(settings.advertise_s3_url.clone()).filter(|url| !url.is_empty()),
         tls: among_nodes(settings)?,

@@ -207,7 +207,7 @@ settings! {
     monitor_retention_s: u64 = 1_296_000, "SYNOD_MONITOR_RETENTION_S", "SECONDS";
     /// Bytes of series on disk, beyond which the oldest are dropped; 0: any [default: 1073741824]
     monitor_retention_bytes: u64 = 1 << 30, "SYNOD_MONITOR_RETENTION_BYTES", "BYTES";
-    /// Bytes of the disk that monitoring leaves free for the keyspace, a tenth of the disk at most: with less, it takes no samples; 0: none [default: 1073741824]
+    /// Bytes of the disk that monitoring leaves free for the keyspace, less on a disk below 10 GiB: with less, it takes no samples; 0: none [default: 1073741824]
     monitor_reserve_bytes: u64 = 1 << 30, "SYNOD_MONITOR_RESERVE_BYTES", "BYTES";
     /// Take samples that come so much later than newer ones, s; 0: none [default: 0]
     monitor_out_of_order_s: u64 = 0, "SYNOD_MONITOR_OUT_OF_ORDER_S", "SECONDS";

@@ -355,13 +355,16 @@ pub struct InCell {
 }
 
 impl InCell {
+    /// How long to wait for the list of cells. A server that does not know cells says so at once.
+    const LISTED_WITHIN: Duration = Duration::from_secs(2);
+
     /// Whether it is another one than main.
     pub fn is_named(&self) -> bool {
         self.cell.as_ref().is_some_and(|name| name != "main")
     }
 
     /// The message for that cell. An older server would take it for main's, so it is asked for its
-    /// cells first.
+    /// cells first. Listing them needs a quorum; without one the server checks the name itself.
     pub async fn around<T>(
         &self,
         connect: &Connect,
@@ -370,9 +373,14 @@ impl InCell {
     ) -> Outcome<tonic::Request<T>> {
         let mut request = tonic::Request::new(message);
         let Some(name) = &self.cell else { return Ok(request) };
-        let list = CellsClient::new(channel.clone()).list(v1::CellListRequest {}).await;
-        let cells = connect.call(async { list }).await?.cells;
-        if !cells.iter().any(|cell| cell.name == *name) {
+        let mut client = CellsClient::new(channel.clone());
+        let list = tokio::time::timeout(Self::LISTED_WITHIN, client.list(v1::CellListRequest {}));
+        let cells = match list.await {
+            Err(_) => None,
+            Ok(Err(e)) if e.code() == tonic::Code::Unavailable => None,
+            Ok(list) => Some(connect.call(async { list }).await?.cells),
+        };
+        if let Some(cells) = cells.filter(|cells| cells.iter().all(|cell| cell.name != *name)) {
             let all: Vec<&str> = cells.iter().map(|cell| &cell.name[..]).collect();
             return Err(format!("there is no cell {name:?}: there are {}", all.join(", ")));
         }

@@ -9,6 +9,7 @@ use crate::history::alter;
 use crate::hub::Hub;
 use crate::keyspace::{Change, Head};
 use crate::objects::{self, publish_written, set};
+use crate::probe::{Depth, Readability};
 use crate::publish::{Write, find, publish};
 use crate::query::Query;
 use crate::router::Call;
@@ -26,6 +27,10 @@ pub async fn get(mut call: Call, digest: &Digest, with_body: bool) -> Outcome<Re
     // Parameters mean nothing here.
     call.query = Query::default();
     let no_blob = || format!("There is no blob {digest}.");
+    // A client that pushes asks with HEAD, and must send again what is lost.
+    if !with_body && is_lost(&call.hub, &call.key).await? {
+        return Err(Refused::new(StatusCode::NOT_FOUND, "BLOB_UNKNOWN", no_blob()));
+    }
     let answer = objects::get(&call, with_body).await;
     let mut answer = answer.map_err(|refused| unknown(refused, "BLOB_UNKNOWN", no_blob))?;
     set(answer.headers_mut(), "docker-content-digest", digest.as_str());
@@ -46,9 +51,16 @@ pub async fn touch(call: &mut Call, digest: &Digest) -> Outcome<bool> {
     }
 }
 
-/// Whether there is one, as this node knows it.
+/// Whether there is one whose data is not lost, as this node knows it.
 pub async fn is_there(hub: &Hub, digest: &Digest) -> Outcome<bool> {
-    Ok(find(hub, BUCKET, &blob_key(digest)).await?.is_some())
+    let key = blob_key(digest);
+    Ok(find(hub, BUCKET, &key).await?.is_some() && !is_lost(hub, &key).await?)
+}
+
+/// Whether an object of the registry exists, and its holders have lost its data.
+pub async fn is_lost(hub: &Hub, key: &str) -> Outcome<bool> {
+    let Some((head, _)) = find(hub, BUCKET, key).await? else { return Ok(false) };
+    Ok(hub.object_readability(&head, Depth::Header).await? == Readability::Lost)
 }
 
 /// Removes an object of the registry.

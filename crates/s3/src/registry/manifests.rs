@@ -25,6 +25,12 @@ pub async fn get(
     with_body: bool,
 ) -> Outcome<Response<Body>> {
     call.hub.keys.barrier().await?;
+    if let (Reference::Tag(tag), false) = (which, with_body)
+        && blobs::is_lost(&call.hub, &tag_key(name, tag)).await?
+    {
+        let message = format!("The image {name}:{tag} is lost: push it again.");
+        return Err(Refused::new(StatusCode::NOT_FOUND, "MANIFEST_UNKNOWN", message));
+    }
     let digest = resolve(&call.hub, name, which).await?;
     let answer = blobs::get(call, &digest, with_body).await;
     let absent = |refused: Refused| match refused.status {
@@ -64,6 +70,10 @@ pub async fn put(
     for needed in manifest.needs() {
         if !blobs::touch(&mut call, &needed.digest).await? {
             let message = format!("The manifest names {}, which was not pushed.", needed.digest);
+            return Err(Refused::bad("MANIFEST_BLOB_UNKNOWN", message));
+        }
+        if blobs::is_lost(&call.hub, &blob_key(&needed.digest)).await? {
+            let message = format!("The data of {} is lost: push it again.", needed.digest);
             return Err(Refused::bad("MANIFEST_BLOB_UNKNOWN", message));
         }
     }

@@ -61,7 +61,7 @@ const CODES: [&str; 13] = [
 ];
 
 /// The object with what has this SHA-256.
-fn blob_key(digest: &Digest) -> String {
+pub fn blob_key(digest: &Digest) -> String {
     format!("blobs/sha256/{}", digest.hex())
 }
 
@@ -202,7 +202,7 @@ fn at(status: StatusCode, location: &str, digest: Option<&Digest>) -> Response<B
 }
 
 /// Makes the bucket, if there is none.
-async fn make_bucket(hub: &Hub) -> Outcome<()> {
+pub async fn make_bucket(hub: &Hub) -> Outcome<()> {
     hub.keys.barrier().await?;
     let key = keys::bucket(BUCKET);
     if hub.keys.get(key.clone()).await?.is_none() {

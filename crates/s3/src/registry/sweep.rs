@@ -4,6 +4,7 @@
 //! - What tags stand for stays, and what keys of jobs name by its digest, with all that these manifests name.
 //! - So does what was written, or lost its last name, within a day: a push may be about to name it.
 //! - If one of them cannot be read, nothing goes.
+//! - Nothing goes while a restore has left files of the registry in quarantine: they may be tags.
 
 use super::{BUCKET, blobs};
 use crate::conditions::Conditions;
@@ -113,6 +114,13 @@ async fn round(hub: &Arc<Hub>, jobs: &str, known: &mut Known, now: u64) -> Outco
     let (jobs, before) = (jobs.to_owned(), now.saturating_sub(DAY_MS));
     let found = hub.keys.read(move |now| look(now, &jobs, before)).await?;
     if found.old.is_empty() {
+        return Ok(0);
+    }
+    let nodes = hub.statuses(false).await.map_err(Refused::later)?;
+    if nodes.iter().flat_map(|node| &node.status).any(|status| status.quarantined_image_files > 0) {
+        tracing::info!(
+            "unused layers stay until the quarantined files of the registry are decided"
+        );
         return Ok(0);
     }
     let mut left = found.roots;

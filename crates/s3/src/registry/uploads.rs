@@ -10,7 +10,8 @@ use crate::keyspace::{self as keys, Blob, Change, Head, Part, Upload};
 use crate::multipart::{PARTS_MAX, abort_upload, all_parts, ended, joined, need_upload, record};
 use crate::objects::{PUT_MAX, set, store};
 use crate::payload::{self, Payload};
-use crate::publish::{Write, publish};
+use crate::probe::{Depth, Readability};
+use crate::publish::{Write, find, publish};
 use crate::query::Query;
 use crate::router::Call;
 use crate::sums::{self, Kind, Running};
@@ -94,6 +95,7 @@ impl Push {
             return Err(refused);
         }
         let payload = Payload::open(body, headers, PUT_MAX, Some(Kind::Sha256));
+        self.call.hub = self.call.hub.for_part(&self.id, number);
         let (written, sums) = store(&self.call, payload).await?;
         if written.is_some() {
             self.sent.insert(number, record(&self.call, number, written, &sums).await?);
@@ -222,8 +224,12 @@ pub async fn finish(call: Call, name: &str, id: &str, body: Incoming) -> Outcome
     }
     let created = at(StatusCode::CREATED, &blob_place(name, &digest), Some(&digest));
     let (parts, key, upload) = (push.parts(), blob_key(&digest), upload_key(name));
-    if blobs::touch(&mut push.call, &digest).await? {
-        // It may be a manifest, and stays one.
+    let old = find(&hub, BUCKET, &key).await?.map(|(old, _)| old);
+    // What came is given up only if the stored data is proven to be readable.
+    if let Some(old) = &old
+        && hub.object_readability(old, Depth::Content).await? == Readability::Readable
+        && blobs::touch(&mut push.call, &digest).await?
+    {
         abort_upload(&hub, (BUCKET, &upload), id).await?;
         return Ok(created);
     }
@@ -231,8 +237,10 @@ pub async fn finish(call: Call, name: &str, id: &str, body: Incoming) -> Outcome
         give(&hub, blob, &key).await?;
     }
     let kind = "application/octet-stream".to_owned();
+    let headers = [(CONTENT_TYPE.as_str().to_owned(), kind)].into();
     let head = Head {
-        headers: [(CONTENT_TYPE.as_str().to_owned(), kind)].into(),
+        // It may be a manifest, and stays one.
+        headers: old.map_or(headers, |old| old.headers),
         upload: id.to_owned(),
         ..joined(&parts)
     };

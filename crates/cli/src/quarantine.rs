@@ -1,0 +1,267 @@
+//! `synod object quarantine`: decisions on files that no object refers to.
+
+use crate::Outcome;
+use crate::client::table::print;
+use crate::client::{Connect, Format};
+use crate::object::ask_with;
+use clap::{Args, Subcommand};
+use hyper::Method;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+use std::collections::BTreeMap;
+use synod_agent::{note, printable, progress::Progress};
+use synod_client::Client;
+use synod_s3::{
+    Access, BlobId, DISCARDED_MAX, IMAGES, QuarantinePage, QuarantineRequest, Quarantined,
+    Recovered,
+};
+use synod_schedule::bytes_text;
+
+/// S3's smallest size for a part of a multipart upload, except for the last one.
+const PART_MIN: u64 = 5 << 20;
+
+/// The subcommands of `synod object quarantine`.
+#[derive(Subcommand)]
+pub enum Command {
+    /// List the quarantined blobs, with the bucket and key in their headers
+    List {
+        /// Only those whose BUCKET/KEY begins with this
+        prefix: Option<String>,
+    },
+    /// Make objects of quarantined blobs again, the newest of each key. Content types, metadata, tags, ACLs
+    /// and locks are not recovered
+    Recover {
+        #[command(flatten)]
+        selection: Selection,
+        /// Put the objects into this existing bucket instead of their own
+        #[arg(long, value_name = "BUCKET")]
+        into: Option<String>,
+        /// Replace objects that exist
+        #[arg(long)]
+        replace: bool,
+    },
+    /// Delete quarantined blobs on all nodes, for good
+    Discard {
+        #[command(flatten)]
+        selection: Selection,
+    },
+}
+
+/// The blobs that a command applies to.
+#[derive(Args)]
+#[group(required = true, multiple = false)]
+pub struct Selection {
+    /// Those whose BUCKET/KEY begins with this
+    prefix: Option<String>,
+    /// This blob; may be repeated. `recover` joins them into one object, in the given order
+    #[arg(long = "blob", value_name = "ID")]
+    blobs: Vec<BlobId>,
+    /// All quarantined blobs
+    #[arg(long)]
+    all: bool,
+}
+
+struct Cluster<'a> {
+    client: &'a Client,
+    access: &'a Access,
+}
+
+impl Cluster<'_> {
+    async fn ask<T: DeserializeOwned>(&self, request: &QuarantineRequest) -> Outcome<T> {
+        let body = serde_json::to_vec(request).map_err(|e| e.to_string())?;
+        let operation = ("synod-quarantine", "");
+        ask_with(self.client, self.access, (&Method::POST, "/"), operation, &body).await
+    }
+
+    /// Lists blobs by key and age. The second value is an error if the list may be incomplete.
+    async fn list(&self, prefix: Option<&str>) -> Outcome<(Vec<Quarantined>, Outcome)> {
+        let prefix = prefix.unwrap_or_default();
+        let prefix = prefix.strip_prefix("s3://").unwrap_or(prefix);
+        let (mut blobs, mut silent, mut next) = (Vec::new(), BTreeMap::new(), Some(0));
+        while let Some(from) = next {
+            let page: QuarantinePage = self.ask(&QuarantineRequest::List { from }).await?;
+            blobs.extend(page.blobs.into_iter().filter(|blob| name(blob).starts_with(prefix)));
+            silent.extend(page.silent);
+            next = page.next;
+        }
+        blobs.sort_by_cached_key(|blob| (name(blob), blob.blob));
+        let why = |(node, why)| printable(&format!("the files of {node} are not listed: {why}"));
+        Ok((blobs, all_of(&silent.into_iter().map(why).collect::<Vec<_>>())))
+    }
+}
+
+fn all_of(failures: &[String]) -> Outcome {
+    if failures.is_empty() { Ok(()) } else { Err(failures.join("\n")) }
+}
+
+fn name(blob: &Quarantined) -> String {
+    format!("{}/{}", blob.bucket, blob.key)
+}
+
+impl Command {
+    /// Runs the command.
+    pub async fn run(self, connect: &Connect, client: &Client, access: &Access) -> Outcome {
+        let cluster = Cluster { client, access };
+        match self {
+            Command::List { prefix } => {
+                let (blobs, complete) = cluster.list(prefix.as_deref()).await?;
+                show(&blobs, connect.output);
+                complete
+            }
+            Command::Recover { selection, into, replace } => {
+                let request =
+                    |blobs| QuarantineRequest::Recover { blobs, into: into.clone(), replace };
+                recover(&cluster, selection, request, connect.output).await
+            }
+            Command::Discard { selection } => discard(&cluster, &selection, connect.output).await,
+        }
+    }
+}
+
+fn show(blobs: &[Quarantined], output: Format) {
+    let row = |blob: &Quarantined| {
+        let size = blob.size.map_or("incomplete".into(), bytes_text);
+        let part = blob.upload.as_ref().map_or("-".into(), |(_, number)| number.to_string());
+        let object = if blob.bucket.is_empty() { "unknown".into() } else { name(blob) };
+        [blob.blob.to_string(), blob.written.clone(), size, part, blob.nodes.join(","), object]
+    };
+    match output {
+        Format::Json => println!("{}", json!(blobs)),
+        Format::Text if blobs.is_empty() => note("no quarantined files were found"),
+        Format::Text => {
+            let rows: Vec<_> = blobs.iter().map(row).collect();
+            print(["BLOB", "WRITTEN", "SIZE", "PART", "NODES", "OBJECT"], &rows);
+        }
+    }
+}
+
+async fn discard(cluster: &Cluster<'_>, selection: &Selection, output: Format) -> Outcome {
+    let (listed, complete) = cluster.list(selection.prefix.as_deref()).await?;
+    complete?;
+    let mut blobs: Vec<BlobId> = listed.iter().map(|blob| blob.blob).collect();
+    if let Some(unknown) = selection.blobs.iter().find(|blob| !blobs.contains(blob)) {
+        return Err(format!("the blob {unknown} is not quarantined"));
+    }
+    blobs.retain(|blob| selection.blobs.is_empty() || selection.blobs.contains(blob));
+    let mut files = 0;
+    for some in blobs.chunks(DISCARDED_MAX) {
+        files += cluster.ask::<u64>(&QuarantineRequest::Discard { blobs: some.to_vec() }).await?;
+    }
+    match output {
+        Format::Json => println!("{}", json!({ "blobs": blobs.len(), "files": files })),
+        Format::Text => println!("discarded {} blobs in {files} files", blobs.len()),
+    }
+    Ok(())
+}
+
+async fn recover(
+    cluster: &Cluster<'_>,
+    selection: Selection,
+    request: impl Fn(Vec<BlobId>) -> QuarantineRequest,
+    output: Format,
+) -> Outcome {
+    let (listed, complete) = cluster.list(selection.prefix.as_deref()).await?;
+    // A node that does not answer may have a newer version, or the last parts of an upload.
+    let plans = match selection.blobs.first() {
+        Some(first) => vec![(first.to_string(), Ok(selection.blobs))],
+        None => complete.map(|()| plan(&listed))?,
+    };
+    let (mut recovered, mut failed) = (Vec::<Recovered>::new(), Vec::new());
+    let (progress, count) = (Progress::new("objects"), plans.len() as u64);
+    for (done, (object, blobs)) in (0..).zip(plans) {
+        progress.count(done, count);
+        let outcome = match blobs {
+            Ok(blobs) => cluster.ask(&request(blobs)).await,
+            Err(why) => Err(why),
+        };
+        match outcome {
+            Ok(object) => recovered.push(object),
+            Err(why) => failed.push((object, why)),
+        }
+    }
+    progress.end();
+    if output == Format::Json {
+        let failed = failed.iter().map(|(object, why)| json!({ "object": object, "error": why }));
+        println!("{}", json!({ "recovered": recovered, "failed": failed.collect::<Vec<_>>() }));
+    } else {
+        for Recovered { bucket, key, size, parts } in &recovered {
+            let object = printable(&format!("{bucket}/{key}"));
+            let parts = if *parts > 1 { format!(" in {parts} parts") } else { String::new() };
+            println!("recovered {object} ({}{parts})", bytes_text(*size));
+        }
+    }
+    let why = |(object, why): &(String, String)| printable(&format!("{object}: {why}"));
+    all_of(&failed.iter().map(why).collect::<Vec<_>>())
+}
+
+/// An object's name, and its blobs in order or the reason why they are unknown.
+type Plan = (String, Outcome<Vec<BlobId>>);
+
+/// Chooses the blobs of the newest version of each object. `listed` is sorted by key and age.
+fn plan(listed: &[Quarantined]) -> Vec<Plan> {
+    let mut objects: BTreeMap<_, Vec<&Quarantined>> = BTreeMap::new();
+    for blob in listed {
+        // All layers of an image are uploaded under one key.
+        let is_layer = blob.bucket == IMAGES && blob.key.starts_with("uploads/");
+        let upload = blob.upload.as_ref().map_or(blob.blob.to_string(), |(id, _)| id.clone());
+        objects.entry((name(blob), is_layer.then_some(upload))).or_default().push(blob);
+    }
+    objects.into_iter().map(|((name, _), blobs)| (name, newest_version(&blobs))).collect()
+}
+
+fn newest_version(blobs: &[&Quarantined]) -> Outcome<Vec<BlobId>> {
+    let Some((newest, older)) = blobs.split_last() else { return Ok(Vec::new()) };
+    let Some((upload, _)) = &newest.upload else {
+        // Not every part has its number in the header: older releases and UploadPartCopy leave it out.
+        let is_large = |blob: &&Quarantined| blob.size.is_none_or(|size| size >= PART_MIN);
+        if !older.is_empty() && blobs.iter().any(is_large) {
+            return Err(
+                "its blobs may be versions or parts of one upload: choose with --blob".into()
+            );
+        }
+        return Ok(vec![newest.blob]);
+    };
+    // A part that was sent again replaces the earlier one.
+    let parts: BTreeMap<u32, BlobId> = (blobs.iter())
+        .filter_map(|blob| blob.upload.as_ref().map(|(id, number)| (id, *number, blob.blob)))
+        .filter_map(|(id, number, blob)| (id == upload).then_some((number, blob)))
+        .collect();
+    match (1..).zip(parts.keys()).find(|(wanted, number)| wanted != *number) {
+        Some((missing, _)) => Err(format!("part {missing} is missing: choose with --blob")),
+        None => Ok(parts.into_values().collect()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Plans blobs of one key, oldest first; returns their positions in each object.
+    fn planned(name: (&str, &str), blobs: &[(u64, Option<(&str, u32)>)]) -> Vec<Option<Vec<u8>>> {
+        let blob = |(id, (size, upload)): (u8, &(u64, Option<(&str, u32)>))| Quarantined {
+            blob: BlobId([id; 16]),
+            bucket: name.0.into(),
+            key: name.1.into(),
+            written: String::new(),
+            size: Some(*size),
+            upload: upload.map(|(id, number)| (id.to_owned(), number)),
+            nodes: Vec::new(),
+        };
+        let listed: Vec<Quarantined> = (0..).zip(blobs).map(blob).collect();
+        let ids = |blobs: Vec<BlobId>| blobs.iter().map(|blob| blob.0[0]).collect();
+        plan(&listed).into_iter().map(|(_, blobs)| blobs.ok().map(ids)).collect()
+    }
+
+    #[test]
+    fn the_newest_version_is_chosen_and_nothing_is_guessed() {
+        let (key, part) = (("b", "k"), |id, number| (PART_MIN, Some((id, number))));
+        assert_eq!(planned(key, &[(1, None), (2, None)]), [Some(vec![1])]);
+        assert_eq!(planned(key, &[(PART_MIN, None)]), [Some(vec![0])]);
+        assert_eq!(planned(key, &[(PART_MIN, None), (2, None)]), [None]);
+        let resent = [part("old", 3), part("u", 2), part("u", 1), part("u", 2)];
+        assert_eq!(planned(key, &resent), [Some(vec![2, 3])]);
+        assert_eq!(planned(key, &[part("u", 1), part("u", 3)]), [None]);
+        let layers = planned((IMAGES, "uploads/shop"), &[part("u", 1), part("v", 1)]);
+        assert_eq!(layers, [Some(vec![0]), Some(vec![1])]);
+    }
+}

@@ -1,0 +1,226 @@
+//! One budget for everything that a node writes to its disk.
+//!
+//! A node stops when it cannot write its journal, so all other writers leave a [`reserve`] free. They
+//! call [`claim`] before they write. When space is short, the entries of all registered [`Cache`]s are
+//! evicted, oldest first; if that is not enough, the write is refused.
+//!
+//! Free space is read from the file system, so the budget also counts what other processes write.
+//!
+//! **Must not know**: what the files hold.
+
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::SystemTime;
+
+/// The reserve of a large disk.
+pub const RESERVE_MAX: u64 = 1 << 30;
+/// The reserve of a small disk: a few journal segments, and a flush of the state.
+const RESERVE_MIN: u64 = 96 << 20;
+
+/// Bytes that this process has claimed and not yet written.
+static CLAIMED: AtomicU64 = AtomicU64::new(0);
+/// The caches of this process. The lock is held during an eviction, so that only one runs at a time.
+static CACHES: Mutex<Vec<Weak<dyn Cache>>> = Mutex::new(Vec::new());
+
+/// Returns the bytes that only the journal and the state may use on a disk of this size: a tenth of it,
+/// between 96 MiB and 1 GiB, but never more than two fifths.
+pub fn reserve(total: u64) -> u64 {
+    (total / 10).clamp(RESERVE_MIN, RESERVE_MAX).min(total / 5 * 2)
+}
+
+/// The kind of a write, which decides how much space it leaves free.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Class {
+    /// Job output and the recorder. They leave the reserve.
+    Logs,
+    /// Objects and unpacked images. They leave a quarter more, so that uploads do not silence jobs.
+    Bulk,
+}
+
+/// The size of a file system, and its free bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Space {
+    /// Size in bytes.
+    pub total: u64,
+    /// Bytes that an unprivileged process can still write.
+    pub free: u64,
+}
+
+impl Space {
+    /// Measures the file system that holds `dir`.
+    pub fn of(dir: &Path) -> io::Result<Space> {
+        let disk = rustix::fs::statvfs(dir)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+        Ok(Space { total: bytes(disk.f_blocks), free: bytes(disk.f_bavail) })
+    }
+
+    fn floor(self, class: Class) -> u64 {
+        match class {
+            Class::Logs => reserve(self.total),
+            Class::Bulk => reserve(self.total) / 4 * 5,
+        }
+    }
+
+    /// Returns the bytes that writes of this class may still use without an eviction.
+    pub fn available(self, class: Class) -> u64 {
+        self.free.saturating_sub(self.floor(class))
+    }
+
+    /// Some network file systems report no size; they have no budget.
+    fn fits(self, class: Class, bytes: u64) -> bool {
+        self.total == 0 || self.available(class) >= bytes.max(1)
+    }
+}
+
+/// Data that may be deleted to make room.
+pub trait Cache: Send + Sync {
+    /// The directory that holds the entries.
+    fn dir(&self) -> &Path;
+    /// Lists the entries that can be evicted now, each with the time of its last use.
+    fn entries(&self) -> Vec<(SystemTime, PathBuf)>;
+    /// Deletes an entry, unless it has come into use. Returns whether it did. Must not call [`claim`].
+    fn evict(&self, entry: &Path) -> io::Result<bool>;
+}
+
+/// Offers a cache for eviction until it is dropped.
+pub fn register<C: Cache + 'static>(cache: &Arc<C>) {
+    let mut caches = CACHES.lock().unwrap_or_else(PoisonError::into_inner);
+    caches.retain(|known| known.strong_count() > 0);
+    caches.push(Arc::<C>::downgrade(cache));
+}
+
+/// Space that is set aside for a write. Drop it when the bytes are written.
+#[derive(Debug)]
+pub struct Claim(u64);
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        CLAIMED.fetch_sub(self.0, Relaxed);
+    }
+}
+
+/// Sets space aside for a write below `dir`, and evicts cached data if necessary. May block.
+///
+/// Fails with [`io::ErrorKind::StorageFull`] if the write would take from the reserve.
+pub fn claim(dir: &Path, class: Class, bytes: u64) -> io::Result<Claim> {
+    // Concurrent writers must not all count on the same free bytes.
+    let wanted = CLAIMED.fetch_add(bytes, Relaxed).saturating_add(bytes);
+    let claim = Claim(bytes);
+    let space = make_room(dir, |space| space.fits(class, wanted))?;
+    if space.fits(class, wanted) {
+        return Ok(claim);
+    }
+    let message = format!(
+        "the disk is full: {} MiB are free, and {} MiB are reserved for the keyspace",
+        space.free >> 20,
+        space.floor(class) >> 20
+    );
+    Err(io::Error::new(io::ErrorKind::StorageFull, message))
+}
+
+/// Evicts cached data ahead of need, for writers in other processes, which cannot evict it. May block.
+pub fn keep_headroom(dir: &Path) -> io::Result<()> {
+    make_room(dir, |space| space.fits(Class::Logs, reserve(space.total) / 8)).map(drop)
+}
+
+/// Evicts entries on the file system of `dir` until there is enough space or none are left.
+fn make_room(dir: &Path, is_enough: impl Fn(Space) -> bool) -> io::Result<Space> {
+    let space = Space::of(dir)?;
+    if is_enough(space) {
+        return Ok(space);
+    }
+    let device = |dir: &Path| dir.metadata().map(|dir| dir.dev()).ok();
+    let registered = CACHES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut caches: Vec<_> = registered.iter().filter_map(Weak::upgrade).collect();
+    caches.retain(|cache| device(cache.dir()) == device(dir));
+    let count = evict_oldest(&caches, || Space::of(dir).map_or(true, &is_enough));
+    let space = Space::of(dir)?;
+    if count > 0 {
+        tracing::info!(
+            count,
+            free_bytes = space.free,
+            reserve_bytes = reserve(space.total),
+            "the disk is nearly full: evicted the oldest job output and unused images"
+        );
+    }
+    Ok(space)
+}
+
+/// Returns the number of entries that were evicted.
+fn evict_oldest(caches: &[Arc<dyn Cache>], is_enough: impl Fn() -> bool) -> usize {
+    let mut entries = Vec::new();
+    for cache in caches {
+        entries.extend(cache.entries().into_iter().map(|(used, path)| (used, path, cache)));
+    }
+    entries.sort_by(|a, b| (a.0, &a.1).cmp(&(b.0, &b.1)));
+    let mut count = 0;
+    for (_, path, cache) in entries.iter().take_while(|_| !is_enough()) {
+        match cache.evict(path) {
+            Ok(evicted) => count += usize::from(evicted),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+            Err(e) => tracing::warn!(file = %path.display(), error = %e, "cannot evict an entry"),
+        }
+    }
+    count
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn the_reserve_follows_the_size_of_the_disk() {
+        let reserves = [100, 250, 900, 5_000, 1_000_000].map(|mib| reserve(mib * MIB) / MIB);
+        assert_eq!(reserves, [40, 96, 96, 500, 1_024]);
+    }
+
+    #[test]
+    fn bulk_writes_stop_before_logs_do() {
+        let space = |free| Space { total: 250 * MIB, free: free * MIB };
+        let fits = |free| [Class::Bulk, Class::Logs].map(|class| space(free).fits(class, MIB));
+        assert_eq!([fits(121), fits(120), fits(96)], [[true, true], [false, true], [false, false]]);
+        assert!(Space { total: 0, free: 0 }.fits(Class::Bulk, MIB));
+    }
+
+    #[test]
+    fn a_write_that_cannot_fit_is_refused() {
+        let refused = claim(Path::new("."), Class::Bulk, 1 << 60).expect_err("no disk is so large");
+        assert_eq!(refused.kind(), io::ErrorKind::StorageFull);
+        assert_eq!(CLAIMED.load(Relaxed), 0);
+    }
+
+    /// Entries are named by their time of use; the one named `2` is in use.
+    struct Fake(&'static [u64], Arc<Mutex<Vec<PathBuf>>>);
+
+    impl Cache for Fake {
+        fn dir(&self) -> &Path {
+            Path::new(".")
+        }
+
+        fn entries(&self) -> Vec<(SystemTime, PathBuf)> {
+            let time = |used| SystemTime::UNIX_EPOCH + Duration::from_secs(used);
+            self.0.iter().map(|used| (time(*used), used.to_string().into())).collect()
+        }
+
+        fn evict(&self, entry: &Path) -> io::Result<bool> {
+            let unused = entry != Path::new("2");
+            self.1.lock().expect("no panic").extend(unused.then(|| entry.to_owned()));
+            Ok(unused)
+        }
+    }
+
+    #[test]
+    fn the_oldest_entries_of_all_caches_go_first_and_no_more_than_needed() {
+        let evicted = Arc::new(Mutex::new(Vec::new()));
+        let cache = |used| Arc::new(Fake(used, evicted.clone())) as Arc<dyn Cache>;
+        let caches = [cache(&[6, 1, 4]), cache(&[5, 3, 2])];
+        assert_eq!(evict_oldest(&caches, || evicted.lock().expect("no panic").len() == 3), 3);
+        assert_eq!(*evicted.lock().expect("no panic"), ["1", "3", "4"].map(PathBuf::from));
+    }
+}

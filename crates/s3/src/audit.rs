@@ -1,0 +1,136 @@
+//! Checks that every object's data has a record, and finds the objects that cannot be read.
+
+use crate::blob_id::BlobId;
+use crate::hub::Hub;
+use crate::keyspace::{self as keys, Blob, Change, Fault, Head, Pair, Part, Snapshot};
+use crate::probe::{Depth, Readability};
+use crate::work::Work;
+use synod_coord::txn::written_at;
+
+const PAGE: usize = 500;
+/// Unreadable objects that are named, and the characters of each name.
+const NAMED_MAX: usize = 10;
+const NAME_CHARS_MAX: usize = 200;
+
+/// The result of an audit.
+#[derive(Clone, Default, Debug)]
+pub struct Audit {
+    /// Objects, versions and uploaded parts whose data is lost.
+    pub unreadable: u64,
+    /// The first of these, as `BUCKET/KEY`.
+    pub names: Vec<String>,
+    /// Those of them that refer to a blob without a record.
+    pub unrecorded: u64,
+}
+
+/// An object, version or uploaded part with pieces that have no record, or that this node failed to repair.
+struct Suspect {
+    pair: Pair,
+    pieces: Vec<(BlobId, u64)>,
+}
+
+/// Returns the suspects of one page, and its last key.
+fn suspects(
+    now: &dyn Snapshot,
+    work: &Work,
+    kind: &str,
+    (from, to): (&[u8], &[u8]),
+) -> Result<(Vec<Suspect>, Option<Vec<u8>>), Fault> {
+    let page = now.page(from, to, PAGE)?;
+    let (last, mut found) = (page.last().map(|pair| pair.key.to_vec()), Vec::new());
+    for pair in page {
+        let all = match kind {
+            "part" => keys::decode::<Part>(&pair)
+                .map(|part| part.blob.map(|blob| (blob, part.size)).into_iter().collect()),
+            _ => keys::decode::<Head>(&pair).map(|head| head.pieces),
+        };
+        let mut pieces = Vec::new();
+        for (blob, size) in all.unwrap_or_default() {
+            let key = keys::blob(blob);
+            if work.lost_for(blob).is_some() || now.page(&key, &keys::after(&key), 1)?.is_empty() {
+                pieces.push((blob, size));
+            }
+        }
+        found.extend((!pieces.is_empty()).then_some(Suspect { pair, pieces }));
+    }
+    Ok((found, last))
+}
+
+impl Hub {
+    /// Reads all objects, versions and uploaded parts. Where a blob's record is missing and this node has
+    /// the file, it writes the record again.
+    pub async fn audit(&self) -> Result<Audit, Fault> {
+        self.keys.barrier().await?;
+        let mut audit = Audit::default();
+        for kind in ["object", "version", "part"] {
+            let prefix = format!("{}{kind}/", keys::ROOT).into_bytes();
+            let mut next = Some(prefix.clone());
+            while let Some(from) = next {
+                let (work, to) = (self.work.clone(), keys::end_of(&prefix));
+                let read = move |now: &dyn Snapshot| suspects(now, &work, kind, (&from, &to));
+                let (found, last) = self.keys.read(read).await?;
+                next = last.map(|last| keys::after(&last));
+                for suspect in found {
+                    let name = String::from_utf8_lossy(&suspect.pair.key[prefix.len()..]);
+                    let name = name.split('\0').next().unwrap_or_default();
+                    self.examine(&suspect, (kind != "part").then_some(name), &mut audit).await?;
+                }
+            }
+        }
+        if self.work.set_audit(audit.clone()).unreadable < audit.unreadable {
+            let (count, key) = (audit.unreadable, audit.names.join(", "));
+            tracing::error!(count, ?key, "the data of these objects is lost");
+        }
+        Ok(audit)
+    }
+
+    /// `name` is `BUCKET/KEY`; an uploaded part has none.
+    async fn examine(
+        &self,
+        suspect: &Suspect,
+        name: Option<&str>,
+        audit: &mut Audit,
+    ) -> Result<(), Fault> {
+        let (mut lost, mut unrecorded) = (false, false);
+        for (blob, size) in suspect.pieces.iter().copied() {
+            if self.blob_record(blob).await?.is_some() {
+                lost |= self.readability(blob, Depth::Header).await? == Readability::Lost;
+            } else {
+                unrecorded |= !self.relink(&suspect.pair, name, (blob, size)).await?;
+            }
+        }
+        if lost || unrecorded {
+            audit.unreadable += 1;
+            audit.unrecorded += u64::from(unrecorded);
+            let name = name.unwrap_or("a part of an unfinished upload");
+            let room = audit.names.len() < NAMED_MAX;
+            audit.names.extend(room.then(|| name.chars().take(NAME_CHARS_MAX).collect()));
+        }
+        Ok(())
+    }
+
+    /// Writes a blob's record from this node's file. Returns false if there is no such file.
+    async fn relink(
+        &self,
+        referrer: &Pair,
+        name: Option<&str>,
+        (blob, size): (BlobId, u64),
+    ) -> Result<bool, Fault> {
+        let label = self.report(blob, Depth::Header).await.ok().and_then(|report| report.label);
+        let Some(label) = label else { return Ok(false) };
+        let [own, data, parity] = label.part.unwrap_or([0, 1, 0]);
+        // The other holders enter themselves when they adopt their files.
+        let holder = |position| if position == own { self.name.clone() } else { String::new() };
+        let nodes = (0..data + parity).map(holder).collect();
+        let object = name.and_then(|name| name.split_once('/'));
+        let object = object.map(|(bucket, key)| (bucket.to_owned(), key.to_owned()));
+        let mut change = Change::default();
+        change.conditions.push(written_at(referrer.key.to_vec(), referrer.revision));
+        change.conditions.push(written_at(keys::blob(blob), 0));
+        change.put(keys::blob(blob), &Blob { size, nodes, data, object });
+        if self.keys.commit(change).await? {
+            tracing::warn!(%blob, "the record of an object's data was missing, and is written again");
+        }
+        Ok(true)
+    }
+}

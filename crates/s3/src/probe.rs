@@ -1,0 +1,160 @@
+//! Asks nodes what they really have on disk, whatever the records say.
+
+use crate::blob_id::BlobId;
+use crate::hub::Hub;
+use crate::image::Label;
+use crate::keyspace::{self as keys, Blob, Fault, Head};
+use crate::store::{beside, is_lost};
+use crate::stripes::part_size;
+use serde::{Deserialize, Serialize};
+use std::io;
+use synod_blob::{CopyState, Verdict, judge};
+
+/// How much of a file is checked.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Depth {
+    /// Its header, footer and length.
+    Header,
+    /// Every byte.
+    Content,
+}
+
+/// A node's report on its file of one blob.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct FileReport {
+    /// The node that answered. After a restore, an old name's address may lead to another node.
+    pub node: String,
+    pub blob: BlobId,
+    /// `None` if the file is missing or its header is damaged.
+    pub label: Option<Label>,
+    /// Bytes of data; `None` if the file is missing or damaged.
+    pub size: Option<u64>,
+    /// Whether no running upload can still refer to the blob.
+    pub settled: bool,
+}
+
+impl FileReport {
+    /// The number of the part in the file; `None` for a whole copy.
+    pub fn part(&self) -> Option<usize> {
+        self.label.as_ref()?.part.map(|[part, ..]| part)
+    }
+
+    /// Whether the file is what the holder at this position of the record should have.
+    pub fn matches(&self, record: &Blob, position: usize) -> bool {
+        let wanted = match record.data {
+            1 => (None, Some(record.size)),
+            data => (Some(position), Some(part_size(record.size, data, position))),
+        };
+        (self.part(), self.size) == wanted
+    }
+}
+
+impl Hub {
+    /// Reports on this node's file.
+    pub async fn report(&self, blob: BlobId, depth: Depth) -> io::Result<FileReport> {
+        // A file that could not be repaired may look whole from the outside.
+        let deep = depth == Depth::Content || self.work.lost_for(blob).is_some();
+        let (store, node, settled) = (self.store.clone(), self.name.clone(), self.is_settled(blob));
+        beside(move || {
+            let label = unless_lost(store.label(blob))?;
+            let part = label.as_ref().and_then(|label| label.part).map(|[part, ..]| part);
+            let size = match deep {
+                true => store.verify(blob, part),
+                false => store.read(blob).map(|reading| reading.size),
+            };
+            Ok(FileReport { node, blob, label, size: unless_lost(size)?, settled })
+        })
+        .await
+    }
+
+    /// Reports on any node's file.
+    pub async fn probe(
+        &self,
+        node: &str,
+        blob: BlobId,
+        depth: Depth,
+    ) -> Result<FileReport, String> {
+        if node == self.name {
+            return self.report(blob, depth).await.map_err(|e| e.to_string());
+        }
+        if !self.peers.places(&[node.to_owned()])[0].answers {
+            return Err("it does not answer".into());
+        }
+        let report = self.peers.report(node, blob, depth).await?;
+        match report.node == node {
+            true => Ok(report),
+            false => Err(format!("the node {:?} answers at its address", report.node)),
+        }
+    }
+
+    /// The state of what the holder at this position of the record should have.
+    pub async fn holder_state(
+        &self,
+        (blob, record): (BlobId, &Blob),
+        position: usize,
+        depth: Depth,
+    ) -> CopyState {
+        let node = record.nodes.get(position).map_or("", String::as_str);
+        if node.is_empty() || !self.keys.is_member(node) {
+            return CopyState::Missing;
+        }
+        match self.probe(node, blob, depth).await {
+            Ok(report) if report.matches(record, position) => CopyState::Whole,
+            Ok(_) => CopyState::Missing,
+            Err(_) => CopyState::Unknown,
+        }
+    }
+
+    /// The record of a blob with its revision, as this node has it.
+    pub async fn blob_record(&self, blob: BlobId) -> Result<Option<(Blob, i64)>, Fault> {
+        let pair = self.keys.get(keys::blob(blob)).await?;
+        pair.map(|pair| Ok((keys::decode(&pair)?, pair.revision))).transpose()
+    }
+
+    /// Whether a blob can be read. Stops asking holders once that is known.
+    pub async fn readability(&self, blob: BlobId, depth: Depth) -> Result<Readability, Fault> {
+        let Some((record, _)) = self.blob_record(blob).await? else { return Ok(Readability::Lost) };
+        let mut positions: Vec<usize> = (0..record.nodes.len()).collect();
+        positions.sort_by_key(|position| record.nodes[*position] != self.name);
+        let mut states = Vec::new();
+        for position in positions {
+            states.push(self.holder_state((blob, &record), position, depth).await);
+            if matches!(judge(&states, record.data), Verdict::Safe | Verdict::Short(_)) {
+                return Ok(Readability::Readable);
+            }
+        }
+        Ok(match judge(&states, record.data) {
+            Verdict::Lost => Readability::Lost,
+            _ => Readability::Unknown,
+        })
+    }
+
+    /// The same for all pieces of an object: the worst of them.
+    pub async fn object_readability(
+        &self,
+        head: &Head,
+        depth: Depth,
+    ) -> Result<Readability, Fault> {
+        let mut worst = Readability::Readable;
+        for (blob, _) in &head.pieces {
+            worst = worst.max(self.readability(*blob, depth).await?);
+        }
+        Ok(worst)
+    }
+}
+
+/// Whether data can be read, from best to worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Readability {
+    Readable,
+    /// It depends on a node that does not answer.
+    Unknown,
+    Lost,
+}
+
+fn unless_lost<T>(read: io::Result<T>) -> io::Result<Option<T>> {
+    match read {
+        Err(e) if is_lost(&e) => Ok(None),
+        read => read.map(Some),
+    }
+}

@@ -1,0 +1,98 @@
+//! Three voters on small disks survive chatty jobs, image pushes and uploads.
+
+use crate::common::load::{Load, check};
+use crate::common::shell::{run, text};
+use crate::common::{Cluster, Mounted, fault_time};
+use crate::storage_client::{Reply, Storage, WITHIN};
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+use synod_testkit::{require_root, wait_for};
+
+/// Writes 20 MB to each stream, which is more than a node keeps of a task.
+const CHATTY: &str = "yes | head -c 20000000; yes | head -c 20000000 >&2";
+const PAUSE: Duration = Duration::from_millis(20);
+
+fn free_mib(dir: &Path) -> u64 {
+    synod_host::machine::disk(dir).expect("a disk").1 >> 20
+}
+
+/// Runs a chatty task on each node.
+fn chatter(cluster: &Cluster, round: usize) {
+    let name = |node: usize| format!("chatty-{round}-{node}");
+    for node in 0..3 {
+        let (name, place) = (name(node), format!("node=n{node}"));
+        let job = ["job", "run", "--detach", "--anyway", "--name", &name, "--where", &place];
+        let needs = ["--cores", "0.5", "--memory", "128MiB", "--command", "sh", "-c", CHATTY];
+        let output = run(&cluster.endpoints(), &[&job[..], &needs].concat());
+        assert!(output.status.success(), "{}", text(&output.stderr));
+    }
+    for node in 0..3 {
+        wait_for("the end of a job", WITHIN, || {
+            let status = text(&run(&cluster.endpoints(), &["job", "status", &name(node)]).stdout);
+            status.contains("succeeded").then_some(()).ok_or(status)
+        });
+    }
+}
+
+/// Writes until `is_over`, and until the disks have refused a write.
+fn fill(write: impl Fn(usize) -> Reply, is_over: impl Fn() -> bool) {
+    let (mut accepted, mut refused) = (0, 0);
+    // 200 writes are more than a disk holds.
+    while !is_over() || refused == 0 {
+        match write(accepted + refused) {
+            Ok(_) => accepted += 1,
+            Err(why) => {
+                assert!(why.starts_with("503") && why.contains("the disk is full"), "{why}");
+                refused += 1;
+            }
+        }
+        assert!(accepted < 200, "nothing is refused");
+        std::thread::sleep(PAUSE);
+    }
+    assert!(accepted > 0, "job output gives way to objects");
+}
+
+#[test]
+fn the_journal_has_room_whatever_else_is_written() {
+    require_root("mount small disks");
+    let mut cluster = Cluster::prepare(3, &["--jobs", "--auto-compaction-s", "10"]);
+    let _disks: Vec<Mounted> = cluster.nodes.iter().map(|n| Mounted::new(&n.dir, "250m")).collect();
+    let storage = Storage::start(&mut cluster);
+    storage.put("/files", "").expect("a bucket");
+    let load = Load::start(&cluster, PAUSE);
+    // Jobs alone write more than the disks hold. The oldest output gives way to the newest.
+    (0..9).for_each(|round| chatter(&cluster, round));
+    let output = |round: usize| {
+        let tasks = std::fs::read_dir(cluster.nodes[0].dir.join("jobs")).expect("tasks").flatten();
+        let name = format!("chatty-{round}-0.");
+        let task = { tasks }.find(|task| task.file_name().to_string_lossy().starts_with(&name));
+        let files = std::fs::read_dir(task.expect("a task").path()).expect("a folder").flatten();
+        files.filter(|file| file.file_name().to_string_lossy().starts_with("std")).count()
+    };
+    assert!(output(0) == 0 && output(8) > 0, "{} and {} files", output(0), output(8));
+
+    let (begun, least) = (Instant::now(), AtomicU64::new(u64::MAX));
+    let is_over = || {
+        least.fetch_min(cluster.nodes.iter().map(|n| free_mib(&n.dir)).min().unwrap_or(0), Relaxed);
+        begun.elapsed() > fault_time()
+    };
+    let content = |number: usize| format!("{number:08}").repeat(256 << 10);
+    std::thread::scope(|scope| {
+        scope.spawn(|| fill(|n| storage.put(&format!("/files/{n}"), &content(n)), is_over));
+        scope
+            .spawn(|| fill(|n| storage.push(&format!("image{n}"), content(n).as_bytes()), is_over));
+        (9..).take_while(|_| !is_over()).for_each(|round| chatter(&cluster, round));
+    });
+    // The reserve is 96 MiB, of which the journal and the series may have taken some.
+    assert!(least.load(Relaxed) >= 40, "only {least:?} MiB were free");
+    load.wait_writes(40);
+    for node in &mut cluster.nodes {
+        let ended = node.child.as_mut().expect("a process").try_wait().expect("its state");
+        assert_eq!(ended, None, "{} has stopped", node.name);
+    }
+    check(&cluster, load.finish());
+    assert!(storage.get("/files/0") == Ok(content(0)), "objects are never evicted");
+    // Before the file systems go.
+    (0..3).for_each(|i| cluster.kill(i));
+}
