@@ -15,6 +15,8 @@ use synod_store::{DiskOptions, DiskStore, DiskView};
 /// The directory with the other cells' data, and its name while a restore fills it.
 const CELLS: &str = "cells";
 const CELLS_UNFINISHED: &str = "cells.restoring";
+/// A file that proves that the state in its directory was written by a restore that has not finished.
+const RESTORING: &str = "restoring";
 
 /// Whether a restore into this directory was not finished: its last step is to write whose it is.
 pub(crate) fn is_half_restored(dir: &Path) -> bool {
@@ -63,11 +65,16 @@ impl RestoreTarget {
                 .map_err(fail("cannot remove what an earlier restore left"))?;
         }
         if is_half_restored(dir) {
+            if !dir.join(RESTORING).exists() {
+                let state = dir.join("state");
+                return Err(StartError(format!("{} holds data: move it away", state.display())));
+            }
             std::fs::remove_dir_all(dir.join("state"))
                 .map_err(fail("cannot remove what an earlier restore left"))?;
         }
         Identity::first(name, &first_members(initial_cluster, token), token, protocol)?;
         std::fs::create_dir_all(dir).map_err(fail("cannot make the data directory"))?;
+        write_atomically(&dir.join(RESTORING), b"").map_err(fail("cannot begin the restore"))?;
         let mut store = DiskStore::open(dir.join("state"), DiskOptions::default())
             .map_err(fail("cannot make the state"))?;
         store.stage_begin().map_err(fail("cannot fill the state"))?;
@@ -174,6 +181,7 @@ impl RestoreTarget {
         let json = serde_json::to_vec_pretty(&identity).map_err(fail("member.json"))?;
         write_atomically(&self.dir.join("member.json"), &json)
             .map_err(fail("cannot write member.json"))?;
+        std::fs::remove_file(self.dir.join(RESTORING)).map_err(fail("cannot end the restore"))?;
         sync_dir(&self.dir).map_err(fail("cannot sync the data directory"))?;
         Ok((state.revision(), empty))
     }
@@ -220,5 +228,9 @@ mod tests {
         assert!(!is_half_restored(dir.path()) && !left.exists());
         let refused = create().err().expect("it holds data").to_string();
         assert!(refused.contains("already holds"), "{refused}");
+        // The state of a node that has lost everything else may be all that is left of a cluster.
+        std::fs::remove_file(dir.path().join("member.json")).expect("it is there");
+        let refused = create().err().expect("it holds a state").to_string();
+        assert!(refused.contains("move it away") && dir.path().join("state").exists(), "{refused}");
     }
 }

@@ -2,9 +2,10 @@
 
 use crate::common::load::{Load, check};
 use crate::common::shell::{run, text};
-use crate::common::{Cluster, Mounted, fault_time};
+use crate::common::{Cluster, Mounted, fault_time, peers};
 use crate::storage_client::{Reply, Storage, WITHIN};
 use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use synod_testkit::{require_root, wait_for};
@@ -30,7 +31,7 @@ fn chatter(cluster: &Cluster, round: usize) {
     for node in 0..3 {
         wait_for("the end of a job", WITHIN, || {
             let status = text(&run(&cluster.endpoints(), &["job", "status", &name(node)]).stdout);
-            status.contains("succeeded").then_some(()).ok_or(status)
+            status.contains("task 0  done").then_some(()).ok_or(status)
         });
     }
 }
@@ -95,4 +96,44 @@ fn the_journal_has_room_whatever_else_is_written() {
     assert!(storage.get("/files/0") == Ok(content(0)), "objects are never evicted");
     // Before the file systems go.
     (0..3).for_each(|i| cluster.kill(i));
+}
+
+/// A compressed layer with busybox and a file of this size.
+fn layer(busybox: &Path, mib: u64) -> Vec<u8> {
+    let root = tempfile::tempdir().expect("a folder");
+    std::fs::copy(busybox, root.path().join("busybox")).expect("a copy");
+    let filler = std::fs::File::create(root.path().join("filler")).expect("a file");
+    filler.set_len(mib << 20).expect("a sparse file");
+    let tar = Command::new("tar").args(["czf", "-", "."]).current_dir(root.path()).output();
+    tar.expect("tar runs").stdout
+}
+
+#[test]
+fn unused_images_give_way_and_one_that_does_not_fit_is_refused() {
+    require_root("mount a small disk and run containers");
+    let (runc, busybox) = ("deb/runc/usr/sbin", "deb/busybox-static/bin/busybox");
+    let (runc, busybox) = (peers().join(runc), peers().join(busybox));
+    assert!(runc.exists() && busybox.exists(), "run `cargo xtask peers` first");
+    let mut cluster = Cluster::prepare(1, &["--jobs"]);
+    let path = format!("{}:{}", runc.display(), std::env::var("PATH").unwrap_or_default());
+    cluster.nodes[0].vars.push(("PATH", path.into()));
+    let dir = cluster.nodes[0].dir.clone();
+    let _disk = Mounted::new(&dir, "250m");
+    let storage = Storage::start(&mut cluster);
+    let run_image = |mib: u64| {
+        let name = format!("image{mib}");
+        storage.push(&name, &layer(&busybox, mib)).expect("a push");
+        let job = ["job", "run", "--anyway", "--reruns", "0", "--image", &format!("{name}:1")];
+        let args = [&job[..], &["--cores", "0.5", "--command", "/busybox", "true"]].concat();
+        let output = run(&cluster.endpoints(), &args);
+        if output.status.success() { Ok(()) } else { Err(text(&output.stderr)) }
+    };
+    // The disk has room for one of these at a time.
+    assert_eq!([50, 51, 52].map(run_image), [Ok(()), Ok(()), Ok(())]);
+    assert_eq!(std::fs::read_dir(dir.join("jobs/images")).expect("images").count(), 1);
+    let refused = run_image(300).expect_err("it is larger than the disk");
+    assert!(refused.contains("the disk is full"), "{refused}");
+    assert!(free_mib(&dir) > 120, "the partial image is removed");
+    assert!(run(&cluster.endpoints(), &["put", "key", "value"]).status.success());
+    cluster.kill(0);
 }

@@ -2,13 +2,19 @@
 
 use crate::common::Cluster;
 use crate::common::http::http;
-use crate::common::shell::{from_a_shell, run, text};
+use crate::common::shell::{from_a_shell, text};
 use crate::storage_client::{Reply, Storage, WITHIN, digest};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::process::Output;
 use std::time::{Duration, SystemTime};
 use synod_testkit::wait_for;
+
+fn run(endpoints: &str, args: &[&str]) -> Output {
+    let mut command = from_a_shell(env!("CARGO_BIN_EXE_synod"));
+    command.args(args).env("SYNOD_ENDPOINTS", endpoints).output().expect("synod runs")
+}
 
 fn synod(cluster: &Cluster, args: &[&str]) -> Reply {
     let output = run(&cluster.endpoints(), args);
