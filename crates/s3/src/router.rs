@@ -27,7 +27,7 @@ const KEY_BYTES_MAX: usize = 1_024;
 
 /// Parameters that make another operation of a request. Those that are not built must be refused: to
 /// pass them over would do something else than was asked for.
-const OPERATIONS: [&str; 50] = [
+const OPERATIONS: [&str; 51] = [
     "abac",
     "accelerate",
     "acl",
@@ -70,6 +70,7 @@ const OPERATIONS: [&str; 50] = [
     "synod-holders",
     "synod-key",
     "synod-rotate",
+    "synod-quarantine",
     "synod-scrub",
     "tagging",
     "torrent",
@@ -206,6 +207,7 @@ async fn of_all(call: &Call, named: &str, body: Incoming) -> Outcome<Response<Bo
         ("GET", "") => buckets::list(call).await,
         ("GET", "synod-key") => credentials::of_user(call).await,
         ("POST", "synod-rotate") => credentials::rotate(call).await,
+        ("POST", "synod-quarantine") => crate::quarantine::answer(call, body).await,
         ("GET" | "POST", "synod-scrub") => scrub::answer(call).await,
         _ => unknown(call, "the service", named, body).await,
     }
