@@ -63,7 +63,7 @@ async fn rotate(client: &Client, caller: &Access) -> Outcome<Access> {
     // One that does not answer has to catch up anyway before it serves objects again.
     for (_, node) in client.list(NODES).await.map_err(|e| e.to_string())? {
         if let Ok(node) = serde_json::from_slice::<Node>(&node) {
-            let confirm = ask_node(&new, &node.url, &Method::GET, "/", ("max-buckets", "1"));
+            let confirm = ask_node(&new, &node.url, &Method::GET, "/", ("max-buckets", "1"), &[]);
             let _ = tokio::time::timeout(CONFIRM_WITHIN, confirm).await;
         }
     }
