@@ -214,13 +214,8 @@ impl JobArgs {
                 show::job(&connect, &within(&connect, jobs.view()).await?, &job)
             }
             JobCommand::Logs { job, task, stderr, earlier: true, .. } => {
-                follow::earlier(
-                    &connect,
-                    &within(&connect, jobs.view()).await?,
-                    &job,
-                    (task, stderr),
-                )
-                .await
+                let view = within(&connect, jobs.view()).await?;
+                follow::earlier(&connect, &view, &job, (task, stderr)).await
             }
             JobCommand::Logs { job, task, stderr, follow, .. } => {
                 follow::logs(&connect, &jobs, &job, (task, stderr), follow).await
