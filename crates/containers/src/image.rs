@@ -9,7 +9,7 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex as Lock, PoisonError};
 use std::time::SystemTime;
-use synod_disk::{Cache, Claim, Class};
+use synod_disk::{Cache, Claim, Class, Entry};
 use synod_oci::{Config, Digest};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
@@ -147,8 +147,8 @@ impl Images {
     /// Removes those that were not used for longest, if there are too many.
     fn tidy(&self) {
         let mut unused = self.unpacked.entries();
-        unused.sort_by_key(|(used, _)| std::cmp::Reverse(*used));
-        for (_, folder) in unused.into_iter().skip(UNUSED_MAX) {
+        unused.sort_by_key(|entry| std::cmp::Reverse(entry.used));
+        for Entry { path: folder, .. } in unused.into_iter().skip(UNUSED_MAX) {
             if let Err(e) = self.unpacked.evict(&folder) {
                 let file = folder.display();
                 tracing::warn!(%file, error = %e, "an image that nobody uses cannot be removed");
@@ -186,10 +186,14 @@ impl Cache for Unpacked {
         &self.folder
     }
 
-    fn entries(&self) -> Vec<(SystemTime, PathBuf)> {
+    fn entries(&self) -> Vec<Entry> {
         let folders = fs::read_dir(&self.folder).into_iter().flatten().flatten();
         let unused = folders.filter(|folder| self.lock_unused(&folder.path()).is_some());
-        unused.filter_map(|it| Some((it.metadata().ok()?.modified().ok()?, it.path()))).collect()
+        let entry = |folder: fs::DirEntry| {
+            let used = folder.metadata().ok()?.modified().ok()?;
+            Some(Entry { path: folder.path(), used, unique_bytes: None })
+        };
+        unused.filter_map(entry).collect()
     }
 
     fn evict(&self, entry: &Path) -> io::Result<bool> {

@@ -69,18 +69,31 @@ impl Space {
         self.free.saturating_sub(self.floor(class))
     }
 
-    /// Some network file systems report no size; they have no budget.
-    fn fits(self, class: Class, bytes: u64) -> bool {
-        self.total == 0 || self.available(class) >= bytes.max(1)
+    /// Returns how many more bytes must be free for this write. Some network file systems report no size;
+    /// they have no budget.
+    fn shortfall(self, class: Class, bytes: u64) -> u64 {
+        let needed = self.floor(class).saturating_add(bytes.max(1));
+        if self.total == 0 { 0 } else { needed.saturating_sub(self.free) }
     }
+}
+
+/// A file or directory that can be evicted.
+#[derive(Clone, Debug)]
+pub struct Entry {
+    /// Its path.
+    pub path: PathBuf,
+    /// The time of its last use.
+    pub used: SystemTime,
+    /// Its size, if it is the only copy of its data. `None` if it can be fetched again.
+    pub unique_bytes: Option<u64>,
 }
 
 /// Data that may be deleted to make room.
 pub trait Cache: Send + Sync {
     /// The directory that holds the entries.
     fn dir(&self) -> &Path;
-    /// Lists the entries that can be evicted now, each with the time of its last use.
-    fn entries(&self) -> Vec<(SystemTime, PathBuf)>;
+    /// Lists the entries that can be evicted now.
+    fn entries(&self) -> Vec<Entry>;
     /// Deletes an entry, unless it has come into use. Returns whether it did. Must not call [`claim`].
     fn evict(&self, entry: &Path) -> io::Result<bool>;
 }
@@ -109,8 +122,8 @@ pub fn claim(dir: &Path, class: Class, bytes: u64) -> io::Result<Claim> {
     // Concurrent writers must not all count on the same free bytes.
     let wanted = CLAIMED.fetch_add(bytes, Relaxed).saturating_add(bytes);
     let claim = Claim(bytes);
-    let space = make_room(dir, |space| space.fits(class, wanted))?;
-    if space.fits(class, wanted) {
+    let space = make_room(dir, class, |_| wanted)?;
+    if space.shortfall(class, wanted) == 0 {
         return Ok(claim);
     }
     let message = format!(
@@ -123,20 +136,21 @@ pub fn claim(dir: &Path, class: Class, bytes: u64) -> io::Result<Claim> {
 
 /// Evicts cached data ahead of need, for writers in other processes, which cannot evict it. May block.
 pub fn keep_headroom(dir: &Path) -> io::Result<()> {
-    make_room(dir, |space| space.fits(Class::Logs, reserve(space.total) / 8)).map(drop)
+    make_room(dir, Class::Logs, |space| reserve(space.total) / 8).map(drop)
 }
 
 /// Evicts entries on the file system of `dir` until there is enough space or none are left.
-fn make_room(dir: &Path, is_enough: impl Fn(Space) -> bool) -> io::Result<Space> {
+fn make_room(dir: &Path, class: Class, wanted: impl Fn(Space) -> u64) -> io::Result<Space> {
+    let shortfall = |space: Space| space.shortfall(class, wanted(space));
     let space = Space::of(dir)?;
-    if is_enough(space) {
+    if shortfall(space) == 0 {
         return Ok(space);
     }
     let device = |dir: &Path| dir.metadata().map(|dir| dir.dev()).ok();
     let registered = CACHES.lock().unwrap_or_else(PoisonError::into_inner);
     let mut caches: Vec<_> = registered.iter().filter_map(Weak::upgrade).collect();
     caches.retain(|cache| device(cache.dir()) == device(dir));
-    let count = evict_oldest(&caches, || Space::of(dir).map_or(true, &is_enough));
+    let count = evict_oldest(&caches, class, || Space::of(dir).map_or(0, shortfall));
     let space = Space::of(dir)?;
     if count > 0 {
         tracing::info!(
@@ -150,15 +164,25 @@ fn make_room(dir: &Path, is_enough: impl Fn(Space) -> bool) -> io::Result<Space>
 }
 
 /// Returns the number of entries that were evicted.
-fn evict_oldest(caches: &[Arc<dyn Cache>], is_enough: impl Fn() -> bool) -> usize {
+fn evict_oldest(caches: &[Arc<dyn Cache>], class: Class, shortfall: impl Fn() -> u64) -> usize {
     let mut entries = Vec::new();
     for cache in caches {
-        entries.extend(cache.entries().into_iter().map(|(used, path)| (used, path, cache)));
+        entries.extend(cache.entries().into_iter().map(|entry| (entry, cache)));
     }
-    entries.sort_by(|a, b| (a.0, &a.1).cmp(&(b.0, &b.1)));
+    entries.sort_by(|(a, _), (b, _)| (a.used, &a.path).cmp(&(b.used, &b.path)));
+    let mut unique: u64 = entries.iter().filter_map(|(entry, _)| entry.unique_bytes).sum();
     let mut count = 0;
-    for (_, path, cache) in entries.iter().take_while(|_| !is_enough()) {
-        match cache.evict(path) {
+    for (Entry { path, unique_bytes, .. }, cache) in entries {
+        let missing = shortfall();
+        if missing == 0 {
+            break;
+        }
+        // Output is not given up for an upload that would be refused anyway.
+        if class == Class::Bulk && unique_bytes.is_some() && unique < missing {
+            continue;
+        }
+        unique -= unique_bytes.unwrap_or(0);
+        match cache.evict(&path) {
             Ok(evicted) => count += usize::from(evicted),
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
             Err(e) => tracing::warn!(file = %path.display(), error = %e, "cannot evict an entry"),
@@ -183,9 +207,10 @@ mod tests {
     #[test]
     fn bulk_writes_stop_before_logs_do() {
         let space = |free| Space { total: 250 * MIB, free: free * MIB };
-        let fits = |free| [Class::Bulk, Class::Logs].map(|class| space(free).fits(class, MIB));
+        let fits =
+            |free| [Class::Bulk, Class::Logs].map(|class| space(free).shortfall(class, MIB) == 0);
         assert_eq!([fits(121), fits(120), fits(96)], [[true, true], [false, true], [false, false]]);
-        assert!(Space { total: 0, free: 0 }.fits(Class::Bulk, MIB));
+        assert_eq!(Space { total: 0, free: 0 }.shortfall(Class::Bulk, MIB), 0);
     }
 
     #[test]
@@ -203,9 +228,13 @@ mod tests {
             Path::new(".")
         }
 
-        fn entries(&self) -> Vec<(SystemTime, PathBuf)> {
-            let time = |used| SystemTime::UNIX_EPOCH + Duration::from_secs(used);
-            self.0.iter().map(|used| (time(*used), used.to_string().into())).collect()
+        fn entries(&self) -> Vec<Entry> {
+            let entry = |used: &u64| Entry {
+                path: used.to_string().into(),
+                used: SystemTime::UNIX_EPOCH + Duration::from_secs(*used),
+                unique_bytes: Some(1),
+            };
+            self.0.iter().map(entry).collect()
         }
 
         fn evict(&self, entry: &Path) -> io::Result<bool> {
@@ -220,7 +249,9 @@ mod tests {
         let evicted = Arc::new(Mutex::new(Vec::new()));
         let cache = |used| Arc::new(Fake(used, evicted.clone())) as Arc<dyn Cache>;
         let caches = [cache(&[6, 1, 4]), cache(&[5, 3, 2])];
-        assert_eq!(evict_oldest(&caches, || evicted.lock().expect("no panic").len() == 3), 3);
+        assert_eq!(evict_oldest(&caches, Class::Bulk, || 7), 0, "all of them are not enough");
+        let shortfall = || 3 - evicted.lock().expect("no panic").len() as u64;
+        assert_eq!(evict_oldest(&caches, Class::Bulk, shortfall), 3);
         assert_eq!(*evicted.lock().expect("no panic"), ["1", "3", "4"].map(PathBuf::from));
     }
 }

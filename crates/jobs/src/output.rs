@@ -4,8 +4,7 @@
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
-use synod_disk::{Cache, Claim, Class};
+use synod_disk::{Cache, Claim, Class, Entry};
 
 /// Bytes of one file.
 const FILE_BYTES: u64 = 4 << 20;
@@ -136,7 +135,7 @@ impl Cache for OutputCache {
         &self.0
     }
 
-    fn entries(&self) -> Vec<(SystemTime, PathBuf)> {
+    fn entries(&self) -> Vec<Entry> {
         let mut entries = Vec::new();
         for task in std::fs::read_dir(&self.0).into_iter().flatten().flatten() {
             let folder = task.path();
@@ -147,8 +146,14 @@ impl Cache for OutputCache {
                     starts.pop();
                 }
                 let files = starts.into_iter().map(|start| file_of(&folder, stream, start));
-                let dated = |file: PathBuf| Some((file.metadata().ok()?.modified().ok()?, file));
-                entries.extend(files.filter_map(dated));
+                entries.extend(files.filter_map(|path| {
+                    let file = path.metadata().ok()?;
+                    Some(Entry {
+                        path,
+                        used: file.modified().ok()?,
+                        unique_bytes: Some(file.len()),
+                    })
+                }));
             }
         }
         entries
@@ -209,8 +214,8 @@ mod tests {
         }
         std::fs::write(running.join(crate::keeper::SOCKET), "").expect("a file");
         let cache = OutputCache(node.path().to_owned());
-        for (_, file) in cache.entries() {
-            assert!(cache.evict(&file).expect("it is removed"));
+        for entry in cache.entries() {
+            assert!(cache.evict(&entry.path).expect("it is removed"));
         }
         let left = [&ended, &running].map(|task| starts(task, Stream::Stdout).expect("a folder"));
         assert_eq!(left, [vec![], vec![20]]);
