@@ -2,6 +2,8 @@
 
 mod key;
 
+pub(crate) use key::confirm_rotation;
+
 use crate::Outcome;
 use crate::client::page::{first, refusal};
 use crate::client::table::print;

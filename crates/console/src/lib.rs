@@ -67,6 +67,8 @@ pub struct Own {
     pub series: Arc<dyn Fn() -> Option<Series> + Send + Sync>,
     /// See [`synod_diagnose::Signals::lost_copies`].
     pub lost_copies: Arc<dyn Fn() -> u64 + Send + Sync>,
+    /// See [`synod_diagnose::Signals::sealing`].
+    pub sealing: Arc<dyn Fn() -> Option<synod_diagnose::SealingProblem> + Send + Sync>,
     /// See [`synod_diagnose::Signals::open_addresses`].
     pub open: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
 }

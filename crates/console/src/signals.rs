@@ -369,6 +369,7 @@ impl Watched {
             jobs: (self.own.jobs)(),
             zookeeper: (self.own.zookeeper)(),
             lost_copies: (self.own.lost_copies)(),
+            sealing: (self.own.sealing)(),
             open_addresses: (self.own.open)(),
             exposed_proxies: exposed_proxies(handle),
             deadlock: past.deadlock.clone(),

@@ -75,7 +75,9 @@ pub use registry::{
     Instance, Unregistered, cannot_follow, check_service_name, follower, hands_over, need_not_wait,
     read_instances, register,
 };
-pub use reserved::{Keeper, Over, Touches, is_of_jobs, is_reserved, touches, written_over};
+pub use reserved::{
+    KEYRING, Keeper, Over, Touches, is_of_jobs, is_reserved, touches, written_over,
+};
 pub use reserved::{S3_ACCESS, S3_BUCKETS, S3_SECRET, S3_USERS, covers_secret, is_secret};
 pub use rights::{
     governing, key_of_file, keys_below_file, keys_of_lock, keys_of_service, keys_of_sessions,

@@ -21,6 +21,8 @@ pub enum Keeper {
     Objects,
     /// Those of ZooKeeper's clients.
     Znodes,
+    /// The rotation of secrets.
+    Sealing,
 }
 
 /// All of them begin so.
@@ -28,7 +30,7 @@ const ROOT: &[u8] = b"synod/";
 
 /// What reserved keys start with. (The keys of other locks have the names that clients give them,
 /// and etcd's own clients write those themselves.)
-const RESERVED: [(&str, Keeper); 24] = [
+const RESERVED: [(&str, Keeper); 25] = [
     (SESSIONS, Keeper::Records),
     (CLAIMS, Keeper::Records),
     (CANDIDATES, Keeper::Records),
@@ -53,7 +55,11 @@ const RESERVED: [(&str, Keeper); 24] = [
     (S3_SECRET, Keeper::Objects),
     (S3_USERS, Keeper::Objects),
     (ZNODES, Keeper::Znodes),
+    (KEYRING, Keeper::Sealing),
 ];
+
+/// The encrypted keys with which secrets are sealed.
+pub const KEYRING: &str = "synod/keyring";
 
 /// Where there are objects, there are buckets.
 pub const S3_BUCKETS: &str = "synod/s3/bucket/";
@@ -90,7 +96,7 @@ fn records() -> impl Iterator<Item = &'static str> {
         Keeper::Files => false,
         // The others go with their buckets; what is left of one may go.
         Keeper::Objects => *prefix == S3_BUCKETS,
-        Keeper::Records | Keeper::Jobs | Keeper::Znodes => true,
+        Keeper::Records | Keeper::Jobs | Keeper::Znodes | Keeper::Sealing => true,
     };
     RESERVED.iter().filter(whole).map(|(prefix, _)| *prefix)
 }
@@ -271,6 +277,6 @@ mod tests {
             assert_eq!(written_over(&delete(key, end), jobs), found, "{key:?} to {end:?}");
         }
         let shown = |records, files| Over { records, files }.nothing_there().len();
-        assert_eq!([shown(false, false), shown(false, true), shown(true, true)], [0, 1, 12]);
+        assert_eq!([shown(false, false), shown(false, true), shown(true, true)], [0, 1, 13]);
     }
 }

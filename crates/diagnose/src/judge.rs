@@ -218,6 +218,7 @@ fn warnings(nodes: &[Node]) -> Vec<Warning> {
             );
         }
     }
+    all.extend(crate::sealing::warnings(nodes));
     all
 }
 

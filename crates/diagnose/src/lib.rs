@@ -24,6 +24,7 @@ mod mistakes;
 mod proxies;
 mod restarts;
 mod runs_out;
+mod sealing;
 mod services;
 mod signals;
 mod snapshots;
@@ -36,6 +37,7 @@ pub use history::{History, Past, remembered};
 pub use judge::{ASKED_TO, Certainty, Diagnosis, Incident, Warning, judge};
 pub use proxies::EXPOSED_PROXIES;
 pub use runs_out::NO_INODES;
+pub use sealing::SealingProblem;
 pub use signals::{
     Asks, Cell, Change, End, Failing, Jobs, Mistakes, Node, Peer, Record, Release, Series, Service,
     Signals, SnapshotTransfer, Waits, ZooKeeper,

@@ -72,6 +72,9 @@ pub struct Signals {
     pub lost_copies: u64,
     /// Where everybody may read and write, though nobody has asked for it.
     pub open_addresses: Vec<String>,
+    /// What is wrong with the sealing of secrets there.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sealing: Option<crate::SealingProblem>,
     /// Bytes of the first cell's keyspace, of its old versions among them, and its quota; 0: it has none.
     pub used_bytes: u64,
     /// See `used_bytes`.

@@ -17,6 +17,7 @@ use synod_mvcc::{Command, FIRST_CELL, KeyRange, Outcome, RangeRequest, RangeResu
 use synod_services::Keyspace;
 use synod_services::cells::Rooms;
 use synod_services::login::{Login, LoginConfig};
+use synod_services::sealing::{MasterKeys, Sealer};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Status;
@@ -43,6 +44,8 @@ pub struct EtcdConfig {
     pub election_ms: u64,
     /// How its users log in.
     pub login: LoginConfig,
+    /// The keys that open the sealed secrets.
+    pub master_keys: MasterKeys,
 }
 
 impl Default for EtcdConfig {
@@ -56,6 +59,7 @@ impl Default for EtcdConfig {
             slow_ms: 100,
             election_ms: 1_000,
             login: LoginConfig::default(),
+            master_keys: MasterKeys::default(),
         }
     }
 }
@@ -86,8 +90,9 @@ pub type AskRooms = Arc<dyn Fn() -> Pin<Box<dyn Future<Output = Rooms> + Send>> 
 impl Etcd {
     /// A door in front of this member. Call it within a runtime: its tasks run there.
     pub fn new(handle: Handle, config: EtcdConfig) -> Etcd {
-        let login = Login::new(handle.clone(), &config.login);
-        Etcd::of(Keyspace::new(handle, config.request_bytes_max), config, login)
+        let sealer = Sealer::new(handle.clone(), config.master_keys.clone());
+        let login = Login::new(handle.clone(), &config.login, sealer.clone());
+        Etcd::of(Keyspace::with_sealer(handle, config.request_bytes_max, sealer), config, login)
     }
 
     fn of(keyspace: Keyspace, config: EtcdConfig, login: Login) -> Etcd {

@@ -4,12 +4,13 @@ use crate::access::permit_txn;
 use crate::etcd::Etcd;
 use crate::{convert, error};
 use std::time::{Duration, Instant};
+use synod_coord::S3_ACCESS;
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_host::Handle;
 use synod_http::Mistake;
 use synod_mvcc::{
-    Command, FIRST_CELL, KeyValue, Lies, Op, OpResult, Outcome, TXN_READ_BYTES_MAX, TxnRequest,
-    check_put,
+    Command, FIRST_CELL, KeyValue, Lies, Op, OpResult, Outcome, RangeResult, TXN_READ_BYTES_MAX,
+    TxnRequest, check_put,
 };
 use synod_services::Credentials;
 use synod_services::access::shows_secrets;
@@ -44,10 +45,15 @@ impl Etcd {
         let door = other.as_ref().unwrap_or(self);
         door.read_barrier(serializable).await?;
         let secrets = shows_secrets(&self.users(), &request.range);
-        let make = move |found, at| {
+        let opens = secrets && request.range.end.is_empty() && request.range.key == S3_ACCESS;
+        let sealer = opens.then(|| self.keyspace().sealer().clone());
+        let make = move |mut found: RangeResult, at| -> synod_services::Result<(T, usize)> {
+            if let (Some(sealer), Some(kv)) = (sealer, found.kvs.first_mut()) {
+                kv.value = sealer.open(&kv.key, &kv.value)?;
+            }
             let response = convert::range_response(found, Some(convert::header(at)), secrets);
             let bytes: usize = response.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
-            (make(response), bytes)
+            Ok((make(response), bytes))
         };
         let cell = door.keyspace();
         let published = match serializable {
@@ -62,7 +68,8 @@ impl Etcd {
             return Err(error::given_away());
         }
         let whole = whole.map(|key| (key, Instant::now()));
-        let (made, bytes) = cell.read_as(published, request, make).await.map_err(error::of)?;
+        let read = cell.read_as(published, request, make).await.map_err(error::of)?;
+        let (made, bytes) = read.map_err(error::of)?;
         if let Some((key, begun)) = whole.filter(|_| bytes >= LARGE_BYTES) {
             self.note_mistake(Mistake::LargeRead, "KV/Range", &key, begun.elapsed());
         }

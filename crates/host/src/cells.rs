@@ -37,11 +37,13 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a change of users waits for a cell that does not answer: less than etcdctl does.
 const TOLD_WITHIN: Duration = Duration::from_secs(4);
 /// What members of this version know. One that does not know a command would stop at it.
-pub(crate) const KNOWS: u32 = KNOWS_ZNODES;
+pub(crate) const KNOWS: u32 = KNOWS_SEALING;
 /// From here on they know commands for several cells.
 const KNOWS_CELLS: u32 = 3;
 /// And from here on those for ZooKeeper's tree, with containers.
 const KNOWS_ZNODES: u32 = 5;
+/// From here on they open sealed secrets.
+const KNOWS_SEALING: u32 = 6;
 
 /// The members that this process is, by the number of their cell.
 pub(crate) struct Seats {
@@ -431,6 +433,11 @@ impl Handle {
     /// The same of ZooKeeper's tree.
     pub async fn behind_on_znodes(&self) -> Vec<Behind> {
         self.below(KNOWS_ZNODES).await
+    }
+
+    /// The members that may not be able to open sealed secrets.
+    pub async fn behind_on_sealing(&self) -> Vec<Behind> {
+        self.below(KNOWS_SEALING).await
     }
 
     async fn below(&self, needed: u32) -> Vec<Behind> {

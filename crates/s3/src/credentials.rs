@@ -31,6 +31,18 @@ pub async fn of_user(call: &Call) -> Outcome<Response<Body>> {
     json(&access)
 }
 
+/// Returns the keys of the cluster's pair and of the secret, each with a new random value.
+pub fn new_secrets() -> [(&'static str, Vec<u8>); 2] {
+    let access_key = format!("SYNOD{}", hex(&random::<8>()).to_uppercase());
+    let access = Access { access_key, secret_key: hex(&random::<20>()) };
+    let secret = Secret { secret: hex(&random::<32>()) };
+    // Records of strings always become JSON.
+    [
+        (keys::ACCESS, serde_json::to_vec(&access).unwrap_or_default()),
+        (keys::SECRET, serde_json::to_vec(&secret).unwrap_or_default()),
+    ]
+}
+
 /// `POST /?synod-rotate`: replaces the cluster's pair and the secret in one transaction. The
 /// response has neither, because the caller may be the one who should lose access.
 pub async fn rotate(call: &Call) -> Outcome<Response<Body>> {
@@ -40,9 +52,7 @@ pub async fn rotate(call: &Call) -> Outcome<Response<Body>> {
     check_again(call).await?;
     let mut change = Change::default();
     change.conditions.push(written_at(keys::ACCESS, revision));
-    let access_key = format!("SYNOD{}", hex(&random::<8>()).to_uppercase());
-    change.put(keys::ACCESS.into(), &Access { access_key, secret_key: hex(&random::<20>()) });
-    change.put(keys::SECRET.into(), &Secret { secret: hex(&random::<32>()) });
+    change.puts.extend(new_secrets().map(|(key, value)| (key.as_bytes().to_vec(), value)));
     if !call.hub.keys.commit(change).await? {
         let message = "The cluster's pair was replaced meanwhile; try again.";
         return Err(Refused::new(StatusCode::CONFLICT, "OperationAborted", message));

@@ -78,6 +78,7 @@ mod work;
 mod xml;
 
 pub use access::Right;
+pub use credentials::new_secrets;
 pub use explain::{Explained, Held, Piece};
 pub use holders::Holders;
 pub use keyspace::{

@@ -28,9 +28,12 @@ const NAME_MAX: usize = 4 << 10;
 pub async fn answer(hub: &Arc<Hub>, request: Request) -> Response<Body> {
     let path = request.uri().path_and_query().map_or("", |path| path.as_str()).to_owned();
     let proof = request.headers().get(PROOF).and_then(|proof| proof.to_str().ok());
-    let secret = hub.keys.get(keys::SECRET.into()).await;
-    let secret = secret.ok().flatten().and_then(|pair| keys::decode::<Secret>(&pair).ok());
-    let known = secret.zip(proof).is_some_and(|(s, p)| is_proof(&s, request.method(), &path, p));
+    let method = request.method().clone();
+    let mut known = is_peer(hub, &method, &path, proof).await;
+    // The sender may have seen a rotation that this node has not applied yet.
+    if !known && proof.is_some() && hub.keys.barrier().await.is_ok() {
+        known = is_peer(hub, &method, &path, proof).await;
+    }
     if !known {
         return words(StatusCode::FORBIDDEN, "only nodes of the cluster may ask this\n");
     }
@@ -46,6 +49,12 @@ pub async fn answer(hub: &Arc<Hub>, request: Request) -> Response<Body> {
             words(status, format!("{e}\n"))
         }
     }
+}
+
+async fn is_peer(hub: &Hub, method: &Method, path: &str, proof: Option<&str>) -> bool {
+    let secret = hub.keys.get(keys::SECRET.into()).await;
+    let secret = secret.ok().flatten().and_then(|pair| keys::decode::<Secret>(&pair).ok());
+    secret.zip(proof).is_some_and(|(secret, proof)| is_proof(&secret, method, path, proof))
 }
 
 fn wrong(what: impl Into<String>) -> io::Error {

@@ -13,10 +13,10 @@ use http::StatusCode;
 use serde_json::{Value, json};
 use std::time::Duration;
 use synod_client::{Access, address_of, read_page};
-use synod_host::Handle;
 use synod_http::{Caller, Front, Request, respond};
 use synod_jobs::now_ms;
 use synod_jobs::output::Stream;
+use synod_services::Keyspace;
 use tokio::io::AsyncReadExt;
 
 /// The page: `?job=NAME`.
@@ -29,14 +29,15 @@ const ANSWER_BYTES_MAX: u64 = 64 << 10;
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
 /// Adds the page, and those for tickets.
-pub(crate) fn route(front: &mut Front, handle: Handle, settings: &Settings) {
-    job_tickets::route(front, &handle);
+pub(crate) fn route(front: &mut Front, keyspace: &Keyspace, settings: &Settings) {
+    job_tickets::route(front, keyspace);
+    let keyspace = keyspace.clone();
     let authorities = [&settings.trusted_ca_file, &settings.peer_trusted_ca_file];
     let trusting = |file: &std::path::PathBuf| Access::default().with_tls(file, None).ok();
     let access = authorities.into_iter().find_map(trusting).unwrap_or_default();
     front.route(PAGE, jobs::needs, move |request: Request, _: Caller| {
-        let (handle, access, job) = (handle.clone(), access.clone(), asked(&request));
-        let users = handle.published().users().clone();
+        let (handle, access, job) = (keyspace.handle().clone(), access.clone(), asked(&request));
+        let signer = job_tickets::Signer::of(&keyspace);
         let sources = move || {
             let ((view, _), job) = (read(&handle)?, job?);
             let tasks = 0..view.shown(&view.jobs.get(&job)?.record).min(TASKS_MAX);
@@ -47,7 +48,7 @@ pub(crate) fn route(front: &mut Front, handle: Handle, settings: &Settings) {
                 return respond(StatusCode::NOT_FOUND, "text/plain", "there is no such job\n");
             };
             let all = sources.iter().map(|(task, (at, run))| {
-                let ticket = job_tickets::issue(&users, run, now_ms()).unwrap_or_default();
+                let ticket = job_tickets::issue(&signer, run, now_ms()).unwrap_or_default();
                 let run: String = form_urlencoded::byte_serialize(run.as_bytes()).collect();
                 of_task(&access, *task, at, format!("task={run}&ticket={ticket}"))
             });

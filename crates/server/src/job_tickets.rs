@@ -5,13 +5,13 @@
 //! 30 seconds or with the next change to users or roles.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use bytes::Bytes;
 use http::StatusCode;
 use ring::hmac;
 use synod_coord::Need;
-use synod_host::Handle;
 use synod_http::{Caller, Front, Request, respond};
 use synod_jobs::now_ms;
-use synod_mvcc::Users;
+use synod_services::Keyspace;
 
 /// Issues a ticket: `?task=JOB.NUMBER.TOKEN`.
 pub const ISSUE: &str = "/synod/job/ticket";
@@ -28,29 +28,46 @@ pub(crate) fn parameter(request: &Request, name: &str) -> String {
     all.find(|(key, _)| key == name).map(|(_, value)| value.into_owned()).unwrap_or_default()
 }
 
+/// The state on which tickets depend.
+pub(crate) struct Signer {
+    has_users: bool,
+    /// The revision of users.
+    revision: u64,
+    /// Empty if this node cannot open the sealed secrets.
+    secret: Bytes,
+}
+
+impl Signer {
+    pub(crate) fn of(keyspace: &Keyspace) -> Signer {
+        let users = keyspace.users();
+        let secret = keyspace.sealer().signing_secret(&users).unwrap_or_default();
+        Signer { has_users: users.enabled, revision: users.revision, secret }
+    }
+}
+
 /// Derived from the secret of login tokens, so that neither kind can pass for the other.
-fn signing_key(users: &Users) -> Option<hmac::Key> {
-    (users.enabled && !users.secret.is_empty()).then(|| {
-        let secret = hmac::Key::new(hmac::HMAC_SHA256, &users.secret);
+fn signing_key(signer: &Signer) -> Option<hmac::Key> {
+    (signer.has_users && !signer.secret.is_empty()).then(|| {
+        let secret = hmac::Key::new(hmac::HMAC_SHA256, &signer.secret);
         hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&secret, b"job output tickets").as_ref())
     })
 }
 
 /// Returns a ticket for a run, or `None` in a cluster without users.
-pub(crate) fn issue(users: &Users, run: &str, now_ms: u64) -> Option<String> {
-    let claims = format!("{}.{}", now_ms + LIFETIME_MS, users.revision);
-    let tag = hmac::sign(&signing_key(users)?, format!("{claims} {run}").as_bytes());
+pub(crate) fn issue(signer: &Signer, run: &str, now_ms: u64) -> Option<String> {
+    let claims = format!("{}.{}", now_ms + LIFETIME_MS, signer.revision);
+    let tag = hmac::sign(&signing_key(signer)?, format!("{claims} {run}").as_bytes());
     Some(format!("{claims}.{}", BASE64_URL_SAFE_NO_PAD.encode(tag)))
 }
 
-fn is_valid(users: &Users, run: &str, ticket: &str, now_ms: u64) -> bool {
+fn is_valid(signer: &Signer, run: &str, ticket: &str, now_ms: u64) -> bool {
     let check = || {
         let (claims, tag) = ticket.rsplit_once('.')?;
         let tag = BASE64_URL_SAFE_NO_PAD.decode(tag).ok()?;
-        hmac::verify(&signing_key(users)?, format!("{claims} {run}").as_bytes(), &tag).ok()?;
+        hmac::verify(&signing_key(signer)?, format!("{claims} {run}").as_bytes(), &tag).ok()?;
         let (expiry, revision) = claims.split_once('.')?;
         // The issuer may have seen a change that this node has not applied yet.
-        let is_current = revision.parse::<u64>().ok()? >= users.revision;
+        let is_current = revision.parse::<u64>().ok()? >= signer.revision;
         Some(is_current && now_ms < expiry.parse::<u64>().ok()?)
     };
     check().unwrap_or(false)
@@ -65,22 +82,27 @@ fn needs(request: &Request) -> Need {
 }
 
 /// Adds both pages.
-pub(crate) fn route(front: &mut Front, handle: &Handle) {
-    let issuer = handle.clone();
+pub(crate) fn route(front: &mut Front, keyspace: &Keyspace) {
+    let issuer = keyspace.clone();
     front.route(ISSUE, needs, move |request: Request, _: Caller| {
-        let ticket = issue(issuer.published().users(), &parameter(&request, "task"), now_ms());
+        let signer = Signer::of(&issuer);
+        let ticket = issue(&signer, &parameter(&request, "task"), now_ms());
         std::future::ready(match ticket {
             Some(ticket) => respond(StatusCode::OK, "text/plain", ticket),
+            None if signer.has_users => {
+                let why = "this node lacks the key that opens the sealed secrets\n";
+                respond(StatusCode::SERVICE_UNAVAILABLE, "text/plain", why)
+            }
             None => respond(StatusCode::CONFLICT, "text/plain", "this cluster has no users\n"),
         })
     });
-    let verifier = handle.clone();
+    let verifier = keyspace.clone();
     front.route(VERIFY, needs, move |request: Request, _: Caller| {
-        let users = verifier.published().users().clone();
+        let signer = Signer::of(&verifier);
         let (run, ticket) = (parameter(&request, "task"), parameter(&request, "ticket"));
-        let verdict = match users.enabled {
+        let verdict = match signer.has_users {
             false => NO_USERS,
-            true if is_valid(&users, &run, &ticket, now_ms()) => VALID,
+            true if is_valid(&signer, &run, &ticket, now_ms()) => VALID,
             true => INVALID,
         };
         std::future::ready(respond(StatusCode::OK, "text/plain", verdict))
@@ -91,23 +113,23 @@ pub(crate) fn route(front: &mut Front, handle: &Handle) {
 mod tests {
     use super::*;
 
-    fn users(secret: &'static str, revision: u64) -> Users {
-        Users { enabled: true, secret: secret.into(), revision, ..Users::default() }
+    fn signer(secret: &'static str, revision: u64) -> Signer {
+        Signer { has_users: true, secret: secret.into(), revision }
     }
 
     #[test]
     fn a_ticket_covers_one_run_until_it_expires_or_users_change() {
-        let current = users("secret", 7);
+        let current = signer("secret", 7);
         let ticket = issue(&current, "a.0.1", 0).expect("a ticket");
         assert!(is_valid(&current, "a.0.1", &ticket, LIFETIME_MS - 1));
-        assert!(is_valid(&users("secret", 6), "a.0.1", &ticket, 0), "a node that lags");
+        assert!(is_valid(&signer("secret", 6), "a.0.1", &ticket, 0), "a node that lags");
         assert!(!is_valid(&current, "a.0.1", &ticket, LIFETIME_MS));
         assert!(!is_valid(&current, "a.0.2", &ticket, 0));
-        assert!(!is_valid(&users("secret", 8), "a.0.1", &ticket, 0));
-        assert!(!is_valid(&users("rotated", 7), "a.0.1", &ticket, 0));
+        assert!(!is_valid(&signer("secret", 8), "a.0.1", &ticket, 0));
+        assert!(!is_valid(&signer("rotated", 7), "a.0.1", &ticket, 0));
         for altered in [String::new(), format!("9{ticket}"), ticket.replace(".7.", ".8.")] {
             assert!(!is_valid(&current, "a.0.1", &altered, 0), "{altered}");
         }
-        assert_eq!(issue(&users("", 7), "a.0.1", 0), None);
+        assert_eq!(issue(&signer("", 7), "a.0.1", 0), None);
     }
 }

@@ -27,6 +27,7 @@ mod objects;
 mod places;
 mod proxy;
 mod registrar;
+pub mod sealing;
 #[cfg(test)]
 mod secrets;
 mod secure;

@@ -14,12 +14,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_console::{Own, Recording, Rooted};
 use synod_coord::Need;
-use synod_door_etcd::{AskRooms, Etcd};
+use synod_door_etcd::{AskRooms, Etcd, EtcdConfig};
 use synod_door_prom::Monitor;
 use synod_host::Handle;
 use synod_http::{Front, Limits, Listen, Request, Serving, reserve_descriptors};
-use synod_services::Compaction;
 use synod_services::cells::Rooms;
+use synod_services::{Compaction, Keyspace};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
@@ -227,15 +227,13 @@ async fn open(
     objects: &objects::ObjectsPage,
     listening: &[Listen],
 ) -> Outcome<(Serving, Recording, Etcd)> {
-    let door = Etcd::new(handle.clone(), settings.door()?);
+    let master_keys = crate::sealing::master_keys(settings)?;
+    let door = Etcd::new(handle.clone(), EtcdConfig { master_keys, ..settings.door()? });
     let history = (settings.auto_compaction_s, settings.auto_compaction_revisions);
     if let Some(compaction) = Compaction::new(history.0, history.1) {
         door.keyspace().jobs().add(compaction);
     }
-    tokio::spawn(tell_members(
-        door.keyspace().handle().clone(),
-        settings.data_dir.join(MEMBER_TOKEN),
-    ));
+    tokio::spawn(tell_members(door.keyspace().clone(), settings.data_dir.join(MEMBER_TOKEN)));
     let guard = guard(&door, settings.open_metrics);
     let mut front = Front::new(guard, urls(&settings.cors), door.connections().clone());
     let ask = monitor::asker(settings)?;
@@ -244,6 +242,7 @@ async fn open(
     }
     objects.route(&mut front);
     crate::object_key::route(&mut front, door.keyspace());
+    crate::sealing::start(&mut front, door.keyspace());
     if settings.jobs {
         jobs::route(&mut front, &settings.data_dir);
     }
@@ -253,7 +252,7 @@ async fn open(
     let everywhere = [listening, &of_zookeeper].concat();
     let load = JobLoad::watch(handle.clone());
     job_load::route(&mut front, handle.clone());
-    crate::job_logs::route(&mut front, handle.clone(), settings);
+    crate::job_logs::route(&mut front, door.keyspace(), settings);
     crate::log_tail::route(&mut front);
     let actions = Actions::route(&mut front, handle, settings);
     let own = Own {
@@ -277,6 +276,7 @@ async fn open(
             let objects = objects.clone();
             Arc::new(move || objects.lost())
         },
+        sealing: crate::sealing::watch(door.keyspace().clone()),
         open: {
             let (settings, handle, all) = (settings.clone(), handle.clone(), everywhere.clone());
             Arc::new(move || {
@@ -345,15 +345,17 @@ fn rooms(settings: &Settings, recording: &Recording) -> AskRooms {
 }
 
 /// Keeps the token by which this node's monitor asks the other members, while access is checked.
-async fn tell_members(first: Handle, path: PathBuf) {
-    let mut written: Option<(bool, Instant)> = None;
+async fn tell_members(keyspace: Keyspace, path: PathBuf) {
+    let mut written: Option<(Option<bytes::Bytes>, Instant)> = None;
     loop {
-        let token = synod_services::login::member_token(&first);
-        let is_good = |(enabled, at): (bool, Instant)| {
-            enabled == token.is_some() && at.elapsed() < TOKEN_RENEWED
-        };
-        if !written.is_some_and(is_good) {
-            written = Some((token.is_some(), Instant::now()));
+        let users = keyspace.users();
+        let secret = keyspace.sealer().signing_secret(&users).ok().filter(|_| users.enabled);
+        let is_good = written
+            .as_ref()
+            .is_some_and(|(used, at)| *used == secret && at.elapsed() < TOKEN_RENEWED);
+        if !is_good {
+            let token = secret.as_deref().map(synod_services::login::member_token);
+            written = Some((secret, Instant::now()));
             if let Err(e) = write_secret(&path, &token.unwrap_or_default()) {
                 tracing::warn!(file = %path.display(), error = %e, "this node cannot ask the others");
             }

@@ -67,7 +67,9 @@ async fn own_pair(
         let why = "the cluster has no objects: start its nodes with --listen-s3-urls";
         (StatusCode::NOT_FOUND, why.to_owned())
     })?;
-    let pair = synod_s3::pair_of_user(&record.value, user, number)
+    let secret = keyspace.sealer().open(&record.key, &record.value);
+    let secret = secret.map_err(|e| unavailable(e.to_string()))?;
+    let pair = synod_s3::pair_of_user(&secret, user, number)
         .ok_or_else(|| unavailable(format!("the key {S3_SECRET} is damaged")))?;
     Ok(serde_json::json!(pair).to_string())
 }

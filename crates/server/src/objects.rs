@@ -226,7 +226,13 @@ impl Keyspace for Member {
 
     fn get(&self, key: Vec<u8>) -> Later<'_, Option<Pair>> {
         // Without an end, a range is one key.
-        Box::pin(async move { Ok(Now(self.0.handle().published()).page(&key, &[], 1)?.pop()) })
+        Box::pin(async move {
+            let mut found = Now(self.0.handle().published()).page(&key, &[], 1)?.pop();
+            if let Some(pair) = found.as_mut().filter(|_| synod_coord::is_secret(&key)) {
+                pair.value = self.0.sealer().open(&key, &pair.value).map_err(fault)?;
+            }
+            Ok(found)
+        })
     }
 
     fn snapshot(&self) -> Box<dyn Snapshot> {
@@ -236,6 +242,10 @@ impl Keyspace for Member {
     fn commit(&self, mut change: Change) -> Later<'_, bool> {
         Box::pin(async move {
             let by = change.by.take();
+            for (key, value) in change.puts.iter_mut().filter(|put| synod_coord::is_secret(&put.0))
+            {
+                *value = self.0.sealer().seal(key, value).map_err(fault)?.to_vec();
+            }
             let permit = |users: &Users| match &by {
                 Some((user, bucket)) if !rights(users, user, bucket).is_some_and(|r| r.write) => {
                     Err(Refusal::Denied)

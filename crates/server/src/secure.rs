@@ -14,6 +14,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_host::Handle;
 use synod_http::Listen;
 use synod_net::{Authority, MEMBER, Pair, expires, self_signed};
+use synod_services::sealing::Sealer;
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 /// How long a node's certificates are good, and after what time it makes new ones.
@@ -235,8 +236,15 @@ pub fn prepare(settings: &Settings) -> Outcome {
     Ok(())
 }
 
-/// With a cluster file, waits until a new cluster checks access.
+/// Waits until a new cluster checks access and is sealed, as far as the settings provide for that.
 pub async fn found(settings: &Settings, handle: &Handle) -> Outcome {
+    let sealer = Sealer::new(handle.clone(), crate::sealing::master_keys(settings)?);
+    // Users come first, because a cluster with a keyring no longer counts as new.
+    found_users(settings, handle).await?;
+    sealer.seal_new_cluster().await.map_err(|e| e.to_string())
+}
+
+async fn found_users(settings: &Settings, handle: &Handle) -> Outcome {
     synod_services::users::agree_on_secret(handle).await.map_err(|e| e.to_string())?;
     if !is_given(&settings.cluster_file) {
         return Ok(());

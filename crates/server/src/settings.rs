@@ -107,6 +107,8 @@ settings! {
     initial_cluster_token: String = "synod-cluster".into(), "SYNOD_INITIAL_CLUSTER_TOKEN", "TOKEN";
     /// Makes a new cluster secure: the file of `synod cluster-file`, the same on all nodes; all addresses speak TLS [default: none]
     cluster_file: PathBuf = PathBuf::new(), "SYNOD_CLUSTER_FILE", "FILE";
+    /// Seals secrets in a cluster without a cluster file: random keys, one on each line, the same on all nodes [default: none]
+    sealing_key_file: PathBuf = PathBuf::new(), "SYNOD_SEALING_KEY_FILE", "FILE";
     /// The certificate that clients are shown, PEM; needed for https:// addresses [default: none]
     cert_file: PathBuf = PathBuf::new(), "SYNOD_CERT_FILE", "FILE";
     /// The key to it, PEM [default: none]

@@ -5,6 +5,7 @@ use crate::error::{LOCKED, STALE_USERS};
 use crate::file::FileMetrics;
 use crate::lease::Renewals;
 use crate::readings::Readings;
+use crate::sealing::{MasterKeys, Sealer};
 use crate::settling::Settling;
 use crate::silence::{SilenceMetrics, Silences};
 use crate::waiting::Waiters;
@@ -67,6 +68,7 @@ struct Inner {
     /// Changes when the directory of cells or the users do.
     changes: watch::Receiver<u64>,
     jobs: Arc<LeaderJobs>,
+    sealer: Sealer,
     /// Its own work, which ends with it.
     _tasks: JoinSet<()>,
 }
@@ -75,6 +77,12 @@ impl Keyspace {
     /// The first cell's, whose commands may be so long. Call it within a runtime: its tasks run
     /// there, the work of leaders among them.
     pub fn new(handle: Handle, request_bytes_max: usize) -> Keyspace {
+        let sealer = Sealer::new(handle.clone(), MasterKeys::default());
+        Keyspace::with_sealer(handle, request_bytes_max, sealer)
+    }
+
+    /// The same for a node that may have master keys.
+    pub fn with_sealer(handle: Handle, request_bytes_max: usize, sealer: Sealer) -> Keyspace {
         let silences = Arc::<SilenceMetrics>::default();
         let jobs = Arc::new(LeaderJobs::new(handle.clone()));
         jobs.add(Silences(silences.clone()));
@@ -83,14 +91,14 @@ impl Keyspace {
         let (tx, changes) = watch::channel(0);
         let mut tasks = JoinSet::new();
         tasks.spawn(follow_changes(handle.clone(), tx));
-        let shared = (handle.clone(), silences, changes, jobs);
+        let shared = (handle.clone(), silences, changes, jobs, sealer);
         Keyspace::of(handle, request_bytes_max, shared, tasks)
     }
 
     fn of(
         handle: Handle,
         request_bytes_max: usize,
-        (first, silences, changes, jobs): Shared,
+        (first, silences, changes, jobs, sealer): Shared,
         mut tasks: JoinSet<()>,
     ) -> Keyspace {
         let waiters = Waiters::new(handle.clone());
@@ -110,6 +118,7 @@ impl Keyspace {
             long_reads: Arc::new(Semaphore::new(LONG_READS)),
             changes,
             jobs,
+            sealer,
             _tasks: tasks,
         }))
     }
@@ -128,8 +137,9 @@ impl Keyspace {
             return Ok(cell.clone());
         }
         drop(others);
-        let Inner { first, silences, changes, jobs, .. } = &*self.0;
-        let shared = (first.clone(), silences.clone(), changes.clone(), jobs.clone());
+        let Inner { first, silences, changes, jobs, sealer, .. } = &*self.0;
+        let shared =
+            (first.clone(), silences.clone(), changes.clone(), jobs.clone(), sealer.clone());
         let cell = Keyspace::of(handle, self.0.request_bytes_max, shared, JoinSet::new());
         let mut others = self.0.others.write().unwrap_or_else(|e| e.into_inner());
         // Those of cells that went end here.
@@ -140,6 +150,11 @@ impl Keyspace {
     /// This node's member of the cell.
     pub fn handle(&self) -> &Handle {
         &self.0.handle
+    }
+
+    /// Seals and opens secrets.
+    pub fn sealer(&self) -> &Sealer {
+        &self.0.sealer
     }
 
     /// Users and roles, which all cells share.
@@ -286,8 +301,8 @@ impl Keyspace {
 }
 
 /// What all cells of a node share: the first's member, what is counted of silences, changes of the
-/// directory and of users, and the work of leaders.
-type Shared = (Handle, Arc<SilenceMetrics>, watch::Receiver<u64>, Arc<LeaderJobs>);
+/// directory and of users, the work of leaders, and the sealer.
+type Shared = (Handle, Arc<SilenceMetrics>, watch::Receiver<u64>, Arc<LeaderJobs>, Sealer);
 
 /// Counts the changes of the directory, and of users and their rights.
 async fn follow_changes(first: Handle, changes: watch::Sender<u64>) {

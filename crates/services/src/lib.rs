@@ -39,6 +39,7 @@ mod read;
 mod readings;
 pub mod registry;
 pub mod resource;
+pub mod sealing;
 pub mod session;
 mod settling;
 mod silence;

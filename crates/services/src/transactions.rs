@@ -1,6 +1,7 @@
 //! Transactions over several cells: the shell around [`Driver`].
 
 use crate::access::{Who, on_behalf, permit_txn};
+use crate::sealing::writes_secret;
 use crate::write::leave_reserved_alone;
 use crate::{Error, Keyspace, LOCKED_WITHIN, Result, pause};
 use std::collections::BTreeMap;
@@ -31,9 +32,13 @@ pub(crate) async fn propose(handle: &Handle, command: &Command) -> Answered {
 }
 
 /// Does a transaction in the cells of its plan (see [`synod_txn::split`]): all of it, or nothing.
-pub async fn run(cell: &Keyspace, txn: &TxnRequest, plan: Plan) -> Result<TxnResult> {
+pub async fn run(cell: &Keyspace, txn: &TxnRequest, mut plan: Plan) -> Result<TxnResult> {
     permit_over(cell, txn, &plan)?;
     txn.success.iter().chain(&txn.failure).try_for_each(leave_reserved_alone)?;
+    if txn.success.iter().chain(&txn.failure).any(writes_secret) {
+        cell.barrier().await?;
+        plan.parts.values_mut().try_for_each(|part| cell.sealer().seal_txn(part))?;
+    }
     let read = if txn.only_reads() { read_over(cell, &plan).await? } else { None };
     let Done { succeeded, responses } = match read {
         Some(done) => done,

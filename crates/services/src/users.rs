@@ -84,7 +84,7 @@ pub async fn agree_on_secret(handle: &Handle) -> Result<()> {
 }
 
 /// Has the next step agreed on until there is none.
-async fn take_steps(
+pub(crate) async fn take_steps(
     handle: &Handle,
     next: impl Fn(&Published<HostView>) -> Result<Option<Command>>,
 ) -> Result<()> {

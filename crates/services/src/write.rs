@@ -1,6 +1,7 @@
 //! The one way of a client's writes, which leaves alone what Synod keeps for itself. By a plain
 //! write anybody could take an office from its holder, or write past the caches of files.
 
+use crate::sealing::{seal_op, writes_secret};
 use crate::{Error, Keyspace, Result, Stamp};
 use synod_coord::file::FILES;
 use synod_coord::{Keeper, Over, Sequencer, prefix_range, written_over};
@@ -21,6 +22,7 @@ fn reserved(keeper: Keeper) -> Error {
             "keys below {FILES} are written by Synod's File calls only, or caches would not hear of it"
         ),
         Keeper::Objects => "these keys are written by S3's calls only; nothing was written".into(),
+        Keeper::Sealing => "only `synod secrets rotate` writes the keyring; nothing was written".into(),
         Keeper::Znodes => {
             "these keys are written by ZooKeeper's clients only; nothing was written".into()
         }
@@ -40,8 +42,8 @@ fn not_deleted(files: bool) -> Error {
              was deleted"
         ),
         false => {
-            "sessions, what they hold, buckets or znodes are in the range, and only the calls for them end \
-                  them; nothing was deleted"
+            "the keyring, sessions, what they hold, buckets or znodes are in the range, and only the \
+             calls for them end them; nothing was deleted"
                 .into()
         }
     })
@@ -67,8 +69,12 @@ fn if_nothing_there(op: Op, over: Over) -> TxnRequest {
 
 impl Keyspace {
     /// Does an operation of a client's, if it leaves reserved keys alone.
-    pub async fn write(&self, op: Op, shown: Credentials) -> Result<(Outcome, Stamp)> {
+    pub async fn write(&self, mut op: Op, shown: Credentials) -> Result<(Outcome, Stamp)> {
         let over = written_over(&op, shown.jobs).map_err(reserved)?;
+        if writes_secret(&op) {
+            // Boxed, so that this rare step does not enlarge the future of every write.
+            Box::pin(seal_op(self, &mut op)).await?;
+        }
         if over.is_nothing() {
             return self.write_while_held(op, shown.fence).await;
         }

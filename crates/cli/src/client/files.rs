@@ -7,8 +7,10 @@ use clap::{Args, Subcommand};
 use std::io::{Read, Write};
 use std::time::Duration;
 use synod_client::{Connection, Error, FileEvent, FileEventKind, Sequencer};
+use synod_coord::file::SECRET_HEADER;
 use synod_etcd_proto::synod::v1;
 use synod_etcd_proto::synod::v1::file_client::FileClient;
+use tonic::metadata::MetadataValue;
 
 /// The longest wait for caches that a server takes, ms.
 const WAIT_MS_MAX: u64 = 60_000;
@@ -73,6 +75,9 @@ struct SetArgs {
     path: String,
     /// Its contents; without them, what comes on standard input
     contents: Option<String>,
+    /// Store it encrypted. It stays secret until it is deleted
+    #[arg(long)]
+    secret: bool,
     /// Only if there is none yet
     #[arg(long, conflicts_with = "generation")]
     new: bool,
@@ -207,6 +212,11 @@ impl FileArgs {
             parents: args.parents,
             wait_ms: self.wait_ms(),
         };
+        let mut set = tonic::Request::new(set);
+        if args.secret {
+            super::secrets::require_sealed(&self.connect).await?;
+            set.metadata_mut().insert(SECRET_HEADER, MetadataValue::from_static("1"));
+        }
         let answer = self.patient().call(files.set(set)).await;
         let answer = answer.map_err(|why| match why.strip_suffix("ask for parents") {
             Some(why) => format!("{why}add --parents"),

@@ -23,6 +23,7 @@ mod query;
 mod ready;
 mod request;
 pub(crate) mod routes;
+mod secrets;
 mod service;
 mod status;
 pub(crate) mod table;
@@ -44,6 +45,7 @@ pub use locks::{LockArgs, SessionArgs};
 pub use members::{CompactArgs, MemberArgs};
 pub use query::{QueryArgs, TargetsArgs};
 pub use routes::RouteArgs;
+pub use secrets::SecretsArgs;
 pub use service::ServiceArgs;
 pub use status::StatusArgs;
 pub use top::TopArgs;
@@ -115,6 +117,8 @@ pub enum ClientCommand {
     Role(RoleArgs),
     /// Whether requests need a user
     Auth(AuthArgs),
+    /// The cluster's own secrets: seal and rotate them
+    Secrets(SecretsArgs),
     /// Cells: keyspaces with a log and a leader of their own
     Cell(CellArgs),
     /// Whether all is well, and each member with its role, indexes and lag
@@ -180,6 +184,7 @@ impl ClientCommand {
                 ClientCommand::User(a) => a.run().await,
                 ClientCommand::Role(a) => a.run().await,
                 ClientCommand::Auth(a) => a.run().await,
+                ClientCommand::Secrets(a) => a.run().await,
                 ClientCommand::Cell(a) => a.run().await,
                 ClientCommand::Status(a) => a.run().await,
                 ClientCommand::Endpoint(a) => a.run().await,

@@ -58,6 +58,13 @@ fn is_pair_of(pair: &Access, user: &str) -> bool {
 /// Replaces the secrets, and returns the cluster's new pair.
 async fn rotate(client: &Client, caller: &Access) -> Outcome<Access> {
     let () = ask(client, caller, &Method::POST, "/", ("synod-rotate", "")).await?;
+    let new = confirm_rotation(client).await?;
+    synod_agent::note("all earlier key pairs and presigned URLs are invalid now");
+    Ok(new)
+}
+
+/// Shows the cluster's new pair to every node, and returns it.
+pub(crate) async fn confirm_rotation(client: &Client) -> Outcome<Access> {
     let new = access(client).await?;
     // A node catches up when it sees an unknown access key, and refuses the old pair from then on.
     // One that does not answer has to catch up anyway before it serves objects again.
@@ -67,6 +74,5 @@ async fn rotate(client: &Client, caller: &Access) -> Outcome<Access> {
             let _ = tokio::time::timeout(CONFIRM_WITHIN, confirm).await;
         }
     }
-    synod_agent::note("all earlier key pairs and presigned URLs are invalid now");
     Ok(new)
 }

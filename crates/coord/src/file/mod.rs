@@ -40,3 +40,6 @@ pub use writer::{Need, Writer};
 
 /// What all keys of files start with. Nothing else writes there.
 pub const FILES: &str = "synod/file/";
+
+/// The gRPC metadata that marks the file of a `Set` call as secret.
+pub const SECRET_HEADER: &str = "synod-secret";

@@ -5,7 +5,7 @@ use super::{Answers, answers};
 use crate::etcd::Etcd;
 use crate::{convert, error};
 use synod_coord::Sequencer;
-use synod_coord::file::{Child, Expect, Kind, Object, Registration};
+use synod_coord::file::{Child, Expect, Kind, Object, Registration, SECRET_HEADER};
 use synod_etcd_proto::synod::v1;
 use synod_etcd_proto::synod::v1::file_event::Kind as EventKind;
 use synod_etcd_proto::synod::v1::file_server::File;
@@ -103,6 +103,7 @@ impl File for Etcd {
         &self,
         request: Request<v1::FileSetRequest>,
     ) -> Result<Response<v1::FileSetResponse>, Status> {
+        let secret = request.metadata().contains_key(SECRET_HEADER);
         let r = request.into_inner();
         let expect = match (r.absent, r.generation) {
             (false, 0) => Expect::Anything,
@@ -116,6 +117,7 @@ impl File for Etcd {
         let set = Set {
             path: r.path,
             contents: r.contents,
+            secret,
             expect,
             session: r.session,
             sequencer: sequencer(&r.sequencer)?,

@@ -9,7 +9,9 @@ pub use caches::{invalidations, release};
 pub use events::{Event, events};
 pub use write::{Delete, Set, Written, delete, set};
 
+use crate::sealing::is_sealed;
 use crate::{Error, Keyspace, Result, Stamp, readings};
+use synod_base::crc32c;
 use synod_coord::file::{
     Cached, Child, FilePath, LIST_MAX, Node, Object, look, looked, register, registered_keys,
 };
@@ -120,9 +122,13 @@ pub async fn get(cell: &Keyspace, path: &str, cache_for: i64, with_lock: bool) -
     let get = async {
         let object = Object::contents(path.clone());
         let Look { seen, registered, at } = look_at(cell, &object, cache_for).await?;
-        let Cached::Node(node) = seen else {
+        let Cached::Node(mut node) = seen else {
             return Err(Error::Internal("no node was read".into()));
         };
+        if let Some(node) = node.as_mut().filter(|node| is_sealed(&node.contents)) {
+            node.contents = cell.sealer().open(&path.key(), &node.contents)?;
+            node.checksum = crc32c(&node.contents);
+        }
         let mut lock_generation = 0;
         if with_lock && node.is_some() {
             let (queue, _) = readings::read(cell, path.as_str().as_bytes()).await?;

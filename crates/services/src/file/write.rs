@@ -4,11 +4,12 @@ use super::node_path;
 use crate::access::spawn;
 use crate::delegation::Needs;
 use crate::lock::to_see;
+use crate::sealing::{State, is_sealed};
 use crate::{Error, Keyspace, Kind, Result, Stamp, lease, session};
 use bytes::Bytes;
 use std::time::Duration;
 use synod_coord::file::{CONTENTS_BYTES_MAX, Change, Expect, FilePath, Need, Object, Refused};
-use synod_coord::file::{Write, Writer};
+use synod_coord::file::{Node, Write, Writer};
 use synod_coord::{Sequencer, key_of_file};
 use synod_mvcc::{KeyRange, RangeRequest, Right};
 use tokio::time::Instant;
@@ -82,6 +83,8 @@ pub struct Set {
     pub path: String,
     /// The contents.
     pub contents: Bytes,
+    /// Seal the contents. A file that is secret stays so until it is deleted.
+    pub secret: bool,
     /// What is expected of the node.
     pub expect: Expect,
     /// The session that the node ends with, or 0.
@@ -108,6 +111,7 @@ async fn set_any(cell: &Keyspace, path: FilePath, r: Set) -> Result<Written> {
     }
     check_mode(cell, r.sequencer.as_ref()).await?;
     let until = Instant::now() + wait(r.wait_ms)?;
+    let contents = stored_contents(cell, &path, &r).await?;
     // A node that has a generation has nodes above it, too.
     if r.parents && !matches!(r.expect, Expect::Generation(_)) {
         if r.session != 0 {
@@ -116,9 +120,29 @@ async fn set_any(cell: &Keyspace, path: FilePath, r: Set) -> Result<Written> {
         }
         make_parents(cell, &path, r.sequencer.as_ref(), until).await?;
     }
-    let Set { contents, expect, session, sequencer, .. } = r;
+    let Set { expect, session, sequencer, .. } = r;
     let write = Write { path, change: Change::Set(contents), expect, session, sequencer };
     write_file(cell, write, until).await
+}
+
+/// Returns the contents as they are stored: sealed, if the file is or becomes secret.
+async fn stored_contents(cell: &Keyspace, path: &FilePath, r: &Set) -> Result<Bytes> {
+    // Contents that look sealed are sealed, or a read would try to open them.
+    let mut secret = r.secret || is_sealed(&r.contents);
+    if secret || cell.sealer().state() != State::NoKey {
+        // The file may have become secret, or the cluster sealed, by way of another member.
+        cell.barrier().await?;
+        let (found, _) = cell.read_one(path.key()).await?;
+        secret |= found.is_some_and(|kv| Node::decode(&kv).is_ok_and(|n| is_sealed(&n.contents)));
+    }
+    if !secret {
+        return Ok(r.contents.clone());
+    }
+    if matches!(cell.sealer().state(), State::NoKey | State::Unsealed) {
+        let why = "a secret file needs a sealed cluster: see `synod secrets`; nothing was written";
+        return Err(Error::Precondition(why.into()));
+    }
+    cell.sealer().seal(&path.key(), &r.contents)
 }
 
 /// The end of a node.

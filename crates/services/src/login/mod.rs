@@ -8,6 +8,7 @@ pub use jwt::Jwt;
 
 use crate::access::{Who, from};
 use crate::error::STOPPED;
+use crate::sealing::Sealer;
 use crate::{Error, Kind, Result, audit, read};
 use attempts::{Attempts, Refused};
 use std::net::{IpAddr, Ipv4Addr};
@@ -63,11 +64,9 @@ impl Default for LoginConfig {
     }
 }
 
-/// By which a member asks itself and others; `None`: access is not checked.
-pub fn member_token(first: &Handle) -> Option<String> {
-    let published = first.published();
-    let users = published.users();
-    users.enabled.then(|| tokens::of_member(users))
+/// The token by which a member asks itself and others, signed with [`Sealer::signing_secret`].
+pub fn member_token(secret: &[u8]) -> String {
+    tokens::of_member(secret)
 }
 
 /// Where a node's users log in. Cheap to clone.
@@ -82,11 +81,12 @@ struct Inner {
     remembered: Remembered,
     attempts: Attempts,
     tokens: Tokens,
+    sealer: Sealer,
 }
 
 impl Login {
     /// For the users that the first cell has.
-    pub fn new(first: Handle, config: &LoginConfig) -> Login {
+    pub fn new(first: Handle, config: &LoginConfig, sealer: Sealer) -> Login {
         Login(Arc::new(Inner {
             first,
             bcrypt_cost: config.bcrypt_cost,
@@ -94,6 +94,7 @@ impl Login {
             remembered: Remembered::default(),
             attempts: Attempts::new(config.attempts, config.pause_s),
             tokens: Tokens::new(config.token_ttl_s, config.jwt.clone()),
+            sealer,
         }))
     }
 
@@ -108,7 +109,9 @@ impl Login {
 
     /// Whose token this is, if it is a good one.
     pub fn who(&self, users: &Users, token: &str) -> Result<Who> {
-        self.0.tokens.read(users, token)
+        // An empty secret verifies no token. The client logs in again, and learns the reason then.
+        let secret = self.0.sealer.signing_secret(users).unwrap_or_default();
+        self.0.tokens.read(users, &secret, token)
     }
 
     /// The hash that is kept of a password; an empty one has none. It runs on a thread for it, few
@@ -136,7 +139,7 @@ impl Login {
         audit::logged_in(name);
         let users = self.users();
         let user = users.users.get(name).ok_or(WRONG_PASSWORD)?;
-        self.0.tokens.make(&users, name, user)
+        self.0.tokens.make(&users, self.0.sealer.signing_secret(&users), name, user)
     }
 
     /// Whether this is the password of that user, as somebody says who asks from there.

@@ -7,6 +7,7 @@ use crate::Result;
 use crate::access::Who;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use bytes::Bytes;
 use ring::hmac;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
@@ -17,30 +18,30 @@ const MEMBER_S: u64 = 24 * 3_600;
 /// Passwords that were found right and are remembered as such; and tokens that were used late.
 const REMEMBERED_MAX: usize = 10_000;
 
-fn key(users: &Users) -> hmac::Key {
-    hmac::Key::new(hmac::HMAC_SHA256, &users.secret)
+fn key(secret: &[u8]) -> hmac::Key {
+    hmac::Key::new(hmac::HMAC_SHA256, secret)
 }
 
 /// A simple token that ends then.
-fn sign(users: &Users, name: &str, user: &User, end: u64) -> String {
+fn sign(secret: &[u8], name: &str, user: &User, end: u64) -> String {
     let name = BASE64_URL_SAFE_NO_PAD.encode(name);
     let claims = format!("{name}.{:x}.{end:x}", user.number);
-    let signature = hmac::sign(&key(users), claims.as_bytes());
+    let signature = hmac::sign(&key(secret), claims.as_bytes());
     format!("{claims}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature))
 }
 
 /// A token of the members themselves, by which they ask each other over HTTP.
-pub(super) fn of_member(users: &Users) -> String {
-    sign(users, "", &User::default(), now_s() + MEMBER_S)
+pub(super) fn of_member(secret: &[u8]) -> String {
+    sign(secret, "", &User::default(), now_s() + MEMBER_S)
 }
 
 /// Whose simple token this is, and when it ends; `None`: it was not signed here, or its user has
 /// another password since.
-fn signed(users: &Users, token: &str) -> Option<(Who, u64)> {
+fn signed(users: &Users, secret: &[u8], token: &str) -> Option<(Who, u64)> {
     // Everybody could sign with nothing.
-    let (claims, signature) = token.rsplit_once('.').filter(|_| !users.secret.is_empty())?;
+    let (claims, signature) = token.rsplit_once('.').filter(|_| !secret.is_empty())?;
     let signature = BASE64_URL_SAFE_NO_PAD.decode(signature).ok()?;
-    hmac::verify(&key(users), claims.as_bytes(), &signature).ok()?;
+    hmac::verify(&key(secret), claims.as_bytes(), &signature).ok()?;
     let mut claims = claims.split('.');
     let name = String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(claims.next()?).ok()?).ok()?;
     let mut number = || u64::from_str_radix(claims.next()?, 16).ok();
@@ -65,17 +66,23 @@ impl Tokens {
         Tokens { ttl_s, jwt, used: Mutex::default() }
     }
 
-    /// A token for a user.
-    pub fn make(&self, users: &Users, name: &str, user: &User) -> Result<String> {
+    /// A token for a user. A JSON Web Token does not need the secret.
+    pub fn make(
+        &self,
+        users: &Users,
+        secret: Result<Bytes>,
+        name: &str,
+        user: &User,
+    ) -> Result<String> {
         match &self.jwt {
             Some(jwt) => jwt.make(users, name),
-            None => Ok(sign(users, name, user, now_s() + self.ttl_s)),
+            None => Ok(sign(&secret?, name, user, now_s() + self.ttl_s)),
         }
     }
 
     /// Whose token this is, if it is a good one.
-    pub fn read(&self, users: &Users, token: &str) -> Result<Who> {
-        match (signed(users, token), &self.jwt) {
+    pub fn read(&self, users: &Users, secret: &[u8], token: &str) -> Result<Who> {
+        match (signed(users, secret, token), &self.jwt) {
             (Some((Who::Member, end)), _) if end > now_s() => Ok(Who::Member),
             (_, Some(jwt)) => jwt.read(users, token).map(|name| Who::User(name.into())),
             (Some((who, end)), None) if self.keep(token, end, now_s()) => Ok(who),
@@ -109,7 +116,7 @@ pub(super) struct Remembered(Mutex<BTreeSet<[u8; 32]>>);
 
 impl Remembered {
     fn mark(users: &Users, user: &User, password: &str) -> [u8; 32] {
-        let mut context = hmac::Context::with_key(&key(users));
+        let mut context = hmac::Context::with_key(&key(&users.secret));
         context.update(&user.number.to_le_bytes());
         context.update(password.as_bytes());
         let mut mark = [0; 32];
@@ -143,10 +150,10 @@ mod tests {
         let mut users = Users { secret: "secret".into(), ..Users::default() };
         users.users.insert("ann".into(), ann.clone());
         let tokens = Tokens::new(300, None);
-        let read = |users: &Users, token: &str| tokens.read(users, token).ok();
-        let token = tokens.make(&users, "ann", &ann).expect("a token");
+        let read = |users: &Users, token: &str| tokens.read(users, &users.secret, token).ok();
+        let token = tokens.make(&users, Ok(users.secret.clone()), "ann", &ann).expect("a token");
         assert_eq!(read(&users, &token), Some(Who::User("ann".into())));
-        assert_eq!(read(&users, &of_member(&users)), Some(Who::Member));
+        assert_eq!(read(&users, &of_member(&users.secret)), Some(Who::Member));
         let flipped = token.replacen('7', "8", 1);
         assert_eq!(read(&users, &flipped), None);
         assert_eq!(read(&Users { secret: "other".into(), ..users.clone() }, &token), None);

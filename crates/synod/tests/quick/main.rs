@@ -12,6 +12,7 @@ mod object_keys;
 mod older;
 mod pages;
 mod python;
+mod sealing;
 mod secure;
 mod up;
 mod who;

@@ -1,0 +1,109 @@
+//! `synod secrets`: seals and rotates the cluster's own secrets.
+
+use super::Connect;
+use super::page::first;
+use crate::Outcome;
+use clap::{Args, Subcommand};
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper_util::rt::TokioIo;
+use std::time::Duration;
+use synod_agent::access::access;
+use synod_client::address_of;
+use synod_server::sealing::{CONFIRM_HEADER, LOST_KEY, PAGE, SEALED};
+
+const ANSWER_BYTES_MAX: usize = 64 << 10;
+
+/// Arguments of `synod secrets`.
+#[derive(Args)]
+pub struct SecretsArgs {
+    #[command(subcommand)]
+    what: SecretsCommand,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+#[derive(Subcommand)]
+enum SecretsCommand {
+    /// Print whether the secrets are sealed: sealed, unsealed, no-key or wrong-key
+    Status,
+    /// Replace and seal all of Synod's own secrets. S3 key pairs and login tokens stop working
+    Rotate {
+        /// The file that sealed the secrets is lost: go on with the one that the node has now.
+        /// Secret files stay unreadable until you write them again
+        #[arg(long)]
+        lost_key: bool,
+    },
+}
+
+impl SecretsArgs {
+    pub(crate) async fn run(self) -> Outcome {
+        let (endpoint, mut state) = status(&self.connect).await?;
+        if let SecretsCommand::Rotate { lost_key } = self.what {
+            // Only one node is asked, so that one command never rotates twice.
+            let within = Duration::from_secs(self.connect.timeout);
+            let done = tokio::time::timeout(within, rotate(&endpoint, lost_key)).await;
+            state =
+                done.map_err(|_| "no answer in time: the secrets may or may not be rotated")??;
+            let _ = tokio::time::timeout(within, confirm(&self.connect)).await;
+            synod_agent::note(
+                "all earlier login tokens, S3 key pairs and presigned URLs are invalid now; \
+                 `synod object key` prints the new pair",
+            );
+        }
+        if self.connect.json() {
+            println!("{}", serde_json::json!({ "state": state }));
+        } else {
+            println!("{state}");
+        }
+        Ok(())
+    }
+}
+
+/// Returns the first endpoint that answers, and its answer.
+async fn status(connect: &Connect) -> Outcome<(String, String)> {
+    let take = |status: u16, text: String| match status {
+        200 => Ok(text.trim_end().to_owned()),
+        404 => Err("its version is too old to seal secrets: upgrade it first".to_owned()),
+        _ => Err(text.trim_end().to_owned()),
+    };
+    first(connect, PAGE, take).await.map_err(|why| why.join("\n"))
+}
+
+/// Fails unless the cluster is sealed. An older node would store a secret file in clear text, and
+/// a sealed cluster has none.
+pub(super) async fn require_sealed(connect: &Connect) -> Outcome {
+    let (endpoint, state) = status(connect).await?;
+    if state == SEALED {
+        return Ok(());
+    }
+    Err(format!(
+        "nothing was written: {endpoint} cannot seal it ({state}). That needs the cluster's \
+         cluster-file or sealing-key-file on each node, and one `synod secrets rotate`"
+    ))
+}
+
+async fn rotate(endpoint: &str, lost_key: bool) -> Outcome<String> {
+    let stream = access().dial(endpoint, "http/1.1").await.map_err(|e| e.to_string())?;
+    let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
+    let (mut sender, connection) = connected.map_err(|e| e.to_string())?;
+    tokio::spawn(connection);
+    let path = if lost_key { format!("{PAGE}?{LOST_KEY}") } else { PAGE.to_owned() };
+    let mut request =
+        hyper::Request::post(path).header("host", address_of(endpoint)).header(CONFIRM_HEADER, "1");
+    if let Some(credentials) = access().header_at(endpoint) {
+        request = request.header("authorization", credentials);
+    }
+    let request = request.body(Empty::<bytes::Bytes>::new()).map_err(|e| e.to_string())?;
+    let answer = sender.send_request(request).await.map_err(|e| e.to_string())?;
+    let succeeded = answer.status().is_success();
+    let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
+    let body = body.map_err(|e| e.to_string())?.to_bytes();
+    let text = String::from_utf8_lossy(&body).trim_end().to_owned();
+    if succeeded { Ok(text) } else { Err(text) }
+}
+
+/// Makes the nodes that keep objects catch up. Fails in a cluster without objects.
+async fn confirm(connect: &Connect) -> Outcome {
+    let client = synod_agent::access::connect(&connect.endpoints).await?;
+    crate::object::confirm_rotation(&client).await.map(drop)
+}

@@ -1,0 +1,51 @@
+//! Secrets that are not sealed, and nodes that cannot open those that are.
+
+use crate::judge::{Warning, told};
+use crate::signals::Node;
+use serde::{Deserialize, Serialize};
+
+/// What is wrong with the sealing of secrets at one node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SealingProblem {
+    /// The cluster has users, and the node has no key to seal secrets with.
+    NoKey,
+    /// The cluster has users and the node has a key, but nobody has sealed the secrets yet.
+    Unsealed,
+    /// The secrets are sealed, and the node cannot open them.
+    WrongKey,
+}
+
+/// Returns one warning for each problem, however many nodes have it.
+pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
+    let with = |problem: SealingProblem| {
+        let affected = told(nodes).filter(|(_, signals)| signals.sealing == Some(problem));
+        let names: Vec<&str> = affected.map(|(node, _)| node.name.as_str()).collect();
+        (!names.is_empty()).then(|| names.join(", "))
+    };
+    let mut all = Vec::new();
+    let mut warn = |what: String, remedy: &str| all.push(Warning { what, remedy: remedy.into() });
+    if let Some(names) = with(SealingProblem::WrongKey) {
+        warn(
+            format!(
+                "Objects, secret files and login tokens fail at {names}: the sealing key is missing"
+            ),
+            "restart with the cluster-file or sealing-key-file that sealed the secrets; if it is lost, \
+             run `synod secrets rotate --lost-key`",
+        );
+    }
+    if let Some(names) = with(SealingProblem::NoKey) {
+        warn(
+            format!(
+                "Nothing is sealed in data directories and snapshots: there is no key at {names}"
+            ),
+            "give all nodes the same sealing-key-file, then run `synod secrets rotate`",
+        );
+    } else if with(SealingProblem::Unsealed).is_some() {
+        warn(
+            "Nothing is sealed in data directories and snapshots yet".into(),
+            "run `synod secrets rotate` when all nodes are upgraded; it replaces all S3 key pairs",
+        );
+    }
+    all
+}

@@ -1,0 +1,180 @@
+//! A node's part in sealing secrets: its master keys, and the page `/synod/secrets`.
+//!
+//! `GET` answers with one word, which is [`SEALED`] if the secrets are sealed and this node opens them.
+//! `POST` rotates them; with `?lost-key`, also if this node cannot open them.
+
+use crate::Outcome;
+use crate::settings::Settings;
+use http::{Method, Response, StatusCode};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::sync::Arc;
+use synod_coord::{Kind, Need};
+use synod_diagnose::SealingProblem;
+use synod_http::{Body, Caller, Front, Request, only_reads, respond};
+use synod_services::Keyspace;
+use synod_services::access::{Asker, asked_by};
+use synod_services::sealing::{MasterKeys, Sealer, State, rotate};
+
+/// The page's path.
+pub const PAGE: &str = "/synod/secrets";
+/// The page's answer where secret files can be written.
+pub const SEALED: &str = "sealed";
+/// A rotation needs this header, which a form on another site cannot send.
+pub const CONFIRM_HEADER: &str = "synod-action";
+/// The query of a rotation that gives up a lost key.
+pub const LOST_KEY: &str = "lost-key";
+/// The shortest line of a key file, in characters.
+const KEY_CHARS_MIN: usize = 32;
+
+fn read_private(path: &Path) -> Outcome<String> {
+    let at = path.display();
+    let failed = |e: std::io::Error| format!("cannot read {at}: {e}");
+    if std::fs::metadata(path).map_err(failed)?.permissions().mode() & 0o007 != 0 {
+        return Err(format!("everybody on this machine can read {at}: chmod 600 {at}"));
+    }
+    let bytes = std::fs::read(path).map_err(failed)?;
+    Ok(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned())
+}
+
+/// Returns the Base64 text of each private key in a PEM file, without line ends, which a copy may change.
+fn private_keys(pem: &str) -> Vec<String> {
+    let body = |block: &str| {
+        let (body, _) = block.split_once("PRIVATE KEY-----")?.1.split_once("-----END")?;
+        Some(body.split_whitespace().collect::<String>())
+    };
+    pem.split("-----BEGIN ").filter_map(body).collect()
+}
+
+fn key_lines(text: &str) -> Outcome<Vec<&str>> {
+    let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    let is_key = |line: &&str| line.len() >= KEY_CHARS_MIN && !line.contains(char::is_whitespace);
+    if lines.is_empty() || !lines.iter().all(is_key) {
+        return Err(format!(
+            "sealing-key-file: each line must be a key of at least {KEY_CHARS_MIN} random characters \
+             without spaces; `openssl rand -hex 32` prints one"
+        ));
+    }
+    Ok(lines)
+}
+
+/// Reads the master keys: one for each authority in the cluster file, and each line of the key file.
+pub(crate) fn master_keys(settings: &Settings) -> Outcome<MasterKeys> {
+    let mut keys = MasterKeys::default();
+    if !settings.cluster_file.as_os_str().is_empty() {
+        for key in private_keys(&read_private(&settings.cluster_file)?) {
+            keys.add(key.as_bytes());
+        }
+    }
+    if !settings.sealing_key_file.as_os_str().is_empty() {
+        for key in key_lines(&read_private(&settings.sealing_key_file)?)? {
+            keys.add(key.as_bytes());
+        }
+    }
+    Ok(keys)
+}
+
+/// Returns the source of what `synod doctor` says about this node. Without users, every client may
+/// read the secrets anyway.
+pub(crate) fn watch(keyspace: Keyspace) -> Arc<dyn Fn() -> Option<SealingProblem> + Send + Sync> {
+    Arc::new(move || match keyspace.sealer().state() {
+        State::WrongKey => Some(SealingProblem::WrongKey),
+        State::NoKey if keyspace.users().enabled => Some(SealingProblem::NoKey),
+        State::Unsealed if keyspace.users().enabled => Some(SealingProblem::Unsealed),
+        _ => None,
+    })
+}
+
+async fn check_keys(sealer: Sealer) {
+    if let Err(e) = sealer.share_keyring().await {
+        tracing::error!(error = %e, "cannot add this node's keys to the keyring");
+    }
+    if sealer.state() == State::WrongKey {
+        tracing::error!(
+            "this node lacks the key that opens the sealed secrets, so objects, secret files and login \
+             tokens fail here: start it with the cluster-file or sealing-key-file that they were sealed with"
+        );
+    }
+}
+
+/// Adds the page, and checks this node's keys as soon as it reaches a quorum.
+pub(crate) fn start(front: &mut Front, keyspace: &Keyspace) {
+    if keyspace.sealer().state() != State::NoKey {
+        tokio::spawn(check_keys(keyspace.sealer().clone()));
+    }
+    let keyspace = keyspace.clone();
+    let needs = |request: &Request| match only_reads(request.method()) {
+        true => Need::User,
+        false => Need::Root,
+    };
+    front.route(PAGE, needs, move |request: Request, caller: Caller| {
+        let keyspace = keyspace.clone();
+        let reads = only_reads(request.method());
+        let rotates =
+            request.method() == Method::POST && request.headers().contains_key(CONFIRM_HEADER);
+        let key_is_lost = request.uri().query() == Some(LOST_KEY);
+        let asker = Asker::new(caller.who, Some(caller.address.ip()));
+        asked_by(asker, async move {
+            if reads {
+                answer(keyspace.barrier().await.map(|()| word(keyspace.sealer().state())))
+            } else if rotates {
+                let secrets = synod_s3::new_secrets();
+                answer(rotate(&keyspace, &secrets, key_is_lost).await.map(|()| SEALED))
+            } else {
+                let why = format!("send a GET, or a POST with the header {CONFIRM_HEADER}");
+                text(StatusCode::BAD_REQUEST, &why)
+            }
+        })
+    });
+}
+
+fn word(state: State) -> &'static str {
+    match state {
+        State::NoKey => "no-key",
+        State::Unsealed => "unsealed",
+        State::Sealed => SEALED,
+        State::WrongKey => "wrong-key",
+    }
+}
+
+fn answer(done: synod_services::Result<&str>) -> Response<Body> {
+    match done {
+        Ok(word) => text(StatusCode::OK, word),
+        Err(e) => {
+            let status = match e.kind() {
+                Kind::FailedPrecondition => StatusCode::CONFLICT,
+                Kind::PermissionDenied => StatusCode::FORBIDDEN,
+                _ => StatusCode::SERVICE_UNAVAILABLE,
+            };
+            text(status, &e.to_string())
+        }
+    }
+}
+
+fn text(status: StatusCode, line: &str) -> Response<Body> {
+    respond(status, "text/plain; charset=utf-8", format!("{line}\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use synod_net::Authority;
+
+    #[test]
+    fn each_authority_gives_one_key_whatever_the_line_ends() {
+        let [old, new] = [(); 2].map(|()| Authority::make().expect("an authority"));
+        let both = private_keys(&format!("{old}{new}"));
+        assert_eq!(both.len(), 2);
+        assert_ne!(both[0], both[1]);
+        assert_eq!(private_keys(&new.replace('\n', "\r\n")), [both[1].clone()]);
+    }
+
+    #[test]
+    fn a_key_file_holds_only_long_keys() {
+        let key = "k".repeat(KEY_CHARS_MIN);
+        assert_eq!(key_lines(&format!("{key}\r\n\n{key}")).map(|keys| keys.len()), Ok(2));
+        for text in [String::new(), format!("{key}\nshort"), format!("# {key}")] {
+            assert!(key_lines(&text).is_err(), "{text}");
+        }
+    }
+}

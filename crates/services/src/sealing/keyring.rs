@@ -1,0 +1,256 @@
+//! The cryptography of sealing, and its stored formats.
+//!
+//! - The keyring is JSON: `{"keys": [[WRAP, ...], ...]}`, one list for each data key, oldest first. A wrap
+//!   is the data key encrypted with one master key, in Base64. Data keys are never removed.
+//! - A sealed value is [`MAGIC`], the index of its data key (u32, little-endian), and the encrypted
+//!   value. It is bound to the key under which it is stored.
+//! - Encryption is ChaCha20-Poly1305, stored as a random nonce, the ciphertext and the tag.
+
+use crate::{Error, Result};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::hmac;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// Neither text nor JSON begins with these bytes. The last one is the format's version.
+const MAGIC: &[u8] = b"\xff\0synod-sealed\0\x01";
+const WRAP_CONTEXT: &[u8] = b"data key";
+
+type Key = [u8; 32];
+
+fn random<const N: usize>() -> Result<[u8; N]> {
+    let mut bytes = [0; N];
+    getrandom::fill(&mut bytes).map_err(|e| Error::Internal(format!("no entropy: {e}")))?;
+    Ok(bytes)
+}
+
+fn derive(material: &[u8], purpose: &str) -> Key {
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, material), purpose.as_bytes());
+    let mut key = [0; 32];
+    key.copy_from_slice(tag.as_ref());
+    key
+}
+
+fn cipher(key: &Key) -> Option<LessSafeKey> {
+    UnboundKey::new(&CHACHA20_POLY1305, &derive(key, "encryption")).ok().map(LessSafeKey::new)
+}
+
+fn encrypt(key: &Key, context: &[u8], plain: &[u8]) -> Result<Vec<u8>> {
+    let failed = || Error::Internal("encryption failed".into());
+    let nonce = random::<NONCE_LEN>()?;
+    let mut text = plain.to_vec();
+    cipher(key)
+        .ok_or_else(failed)?
+        .seal_in_place_append_tag(
+            Nonce::assume_unique_for_key(nonce),
+            Aad::from(context),
+            &mut text,
+        )
+        .map_err(|_| failed())?;
+    Ok([nonce.as_slice(), text.as_slice()].concat())
+}
+
+fn decrypt(key: &Key, context: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
+    let (nonce, text) = encrypted.split_first_chunk::<NONCE_LEN>()?;
+    let (nonce, mut text) = (Nonce::assume_unique_for_key(*nonce), text.to_vec());
+    let length = cipher(key)?.open_in_place(nonce, Aad::from(context), &mut text).ok()?.len();
+    text.truncate(length);
+    Some(text)
+}
+
+fn wrap(master: &Key, key: &Key) -> Result<String> {
+    Ok(BASE64_STANDARD.encode(encrypt(master, WRAP_CONTEXT, key)?))
+}
+
+fn unwrap_any(master: &Key, wraps: &[String]) -> Option<Key> {
+    wraps.iter().find_map(|text| {
+        let encrypted = BASE64_STANDARD.decode(text).ok()?;
+        Key::try_from(decrypt(master, WRAP_CONTEXT, &encrypted)?).ok()
+    })
+}
+
+fn wrong_key() -> Error {
+    Error::Precondition(
+        "this node lacks the key that opens the sealed secrets: start it with the cluster-file or \
+         sealing-key-file that they were sealed with. If that file is lost, see `synod secrets rotate --help`"
+            .into(),
+    )
+}
+
+/// Returns whether a stored value is sealed.
+pub fn is_sealed(value: &[u8]) -> bool {
+    value.starts_with(MAGIC)
+}
+
+/// The keys that a node reads from files outside its data directory. Each of them opens the keyring.
+#[derive(Clone, Default)]
+pub struct MasterKeys(Vec<Key>);
+
+impl fmt::Debug for MasterKeys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "MasterKeys({})", self.0.len())
+    }
+}
+
+impl MasterKeys {
+    /// Derives one more key from material that cannot be guessed.
+    pub fn add(&mut self, material: &[u8]) {
+        self.0.push(derive(material, "synod master key"));
+    }
+
+    /// Returns the number of keys.
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Record {
+    keys: Vec<Vec<String>>,
+}
+
+/// The cluster's data keys. It is empty in a cluster that is not sealed.
+#[derive(Clone, Default)]
+pub(super) struct Keyring {
+    record: Record,
+    /// One for each entry of the record; `None` if no master key of this node opens it.
+    keys: Vec<Option<Key>>,
+}
+
+impl Keyring {
+    pub fn decode(value: &[u8], masters: &MasterKeys) -> Result<Keyring> {
+        let record: Record = serde_json::from_slice(value)
+            .map_err(|e| Error::Damaged(format!("the keyring is damaged: {e}")))?;
+        let keys = (record.keys.iter())
+            .map(|wraps| masters.0.iter().find_map(|master| unwrap_any(master, wraps)))
+            .collect();
+        Ok(Keyring { record, keys })
+    }
+
+    pub fn encode(&self) -> Result<Vec<u8>> {
+        serde_json::to_vec(&self.record).map_err(|e| Error::Internal(e.to_string()))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
+    fn current(&self) -> Result<Key> {
+        self.keys.last().copied().flatten().ok_or_else(wrong_key)
+    }
+
+    /// Fails unless this node has the newest data key.
+    pub fn check(&self) -> Result<()> {
+        self.current().map(drop)
+    }
+
+    /// Returns the secret that signs tokens and tickets. It changes with each rotation.
+    pub fn signing_secret(&self) -> Result<Bytes> {
+        Ok(Bytes::copy_from_slice(&derive(&self.current()?, "signing")))
+    }
+
+    /// Adds a data key, and wraps all that this node can open with `masters` alone. The others
+    /// stay as they are, because their master key may be found again.
+    pub fn rotated(&self, masters: &MasterKeys) -> Result<Keyring> {
+        let mut next = self.clone();
+        next.keys.push(Some(random()?));
+        next.record.keys.push(Vec::new());
+        for (key, wraps) in next.keys.iter().zip(&mut next.record.keys) {
+            if let Some(key) = key {
+                *wraps = masters.0.iter().map(|master| wrap(master, key)).collect::<Result<_>>()?;
+            }
+        }
+        Ok(next)
+    }
+
+    /// Adds the wraps that `masters` lack. Returns `None` if they lack none.
+    pub fn shared_with(&self, masters: &MasterKeys) -> Result<Option<Keyring>> {
+        let mut next = self.clone();
+        for (key, wraps) in self.keys.iter().zip(&mut next.record.keys) {
+            let Some(key) = key else { continue };
+            for master in &masters.0 {
+                if unwrap_any(master, wraps).is_none() {
+                    wraps.push(wrap(master, key)?);
+                }
+            }
+        }
+        Ok((next.record.keys != self.record.keys).then_some(next))
+    }
+
+    /// Seals a value that will be stored under `name`.
+    pub fn seal(&self, name: &[u8], value: &[u8]) -> Result<Bytes> {
+        let encrypted = encrypt(&self.current()?, name, value)?;
+        let index = ((self.keys.len() - 1) as u32).to_le_bytes();
+        Ok([MAGIC, index.as_slice(), encrypted.as_slice()].concat().into())
+    }
+
+    /// Opens the value that is stored under `name`. One that is not sealed is returned as it is.
+    pub fn open(&self, name: &[u8], value: &Bytes) -> Result<Bytes> {
+        let Some(rest) = value.strip_prefix(MAGIC) else { return Ok(value.clone()) };
+        let damaged =
+            || Error::Damaged(format!("the sealed value of {} is damaged", name.escape_ascii()));
+        let (index, encrypted) = rest.split_first_chunk::<4>().ok_or_else(damaged)?;
+        let key = self.keys.get(u32::from_le_bytes(*index) as usize).copied().flatten();
+        decrypt(&key.ok_or_else(wrong_key)?, name, encrypted).map(Bytes::from).ok_or_else(damaged)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn masters(names: &[&str]) -> MasterKeys {
+        let mut all = MasterKeys::default();
+        names.iter().for_each(|name| all.add(name.as_bytes()));
+        all
+    }
+
+    /// The keyring as a node with these master keys reads it.
+    fn read(keyring: &Keyring, names: &[&str]) -> Keyring {
+        Keyring::decode(&keyring.encode().expect("JSON"), &masters(names)).expect("a keyring")
+    }
+
+    fn sealed_with_old() -> (Keyring, Bytes) {
+        let keyring = Keyring::default().rotated(&masters(&["old"])).expect("a keyring");
+        let sealed = keyring.seal(b"name", b"value").expect("a sealed value");
+        (keyring, sealed)
+    }
+
+    #[test]
+    fn a_value_opens_only_unchanged_under_its_name_with_the_key() {
+        let (keyring, sealed) = sealed_with_old();
+        assert_eq!(read(&keyring, &["old"]).open(b"name", &sealed), Ok(Bytes::from("value")));
+        assert_eq!(read(&keyring, &["other"]).open(b"name", &sealed), Err(wrong_key()));
+        assert_eq!(read(&keyring, &[]).signing_secret(), Err(wrong_key()));
+        assert!(keyring.open(b"other name", &sealed).is_err());
+        for at in MAGIC.len()..sealed.len() {
+            let mut changed = sealed.to_vec();
+            changed[at] ^= 1;
+            assert!(keyring.open(b"name", &Bytes::from(changed)).is_err(), "{at}");
+            assert!(keyring.open(b"name", &sealed.slice(..at)).is_err(), "{at}");
+        }
+    }
+
+    #[test]
+    fn a_new_master_key_replaces_the_old_one() {
+        let (keyring, sealed) = sealed_with_old();
+        let both = masters(&["old", "new"]);
+        let shared = keyring.shared_with(&both).expect("wraps").expect("one more wrap");
+        assert!(shared.shared_with(&both).expect("wraps").is_none());
+        let rotated = read(&shared, &["new"]).rotated(&masters(&["new"])).expect("a keyring");
+        assert!(read(&rotated, &["new"]).open(b"name", &sealed).is_ok());
+        assert_eq!(read(&rotated, &["old"]).open(b"name", &sealed), Err(wrong_key()));
+        assert_ne!(rotated.signing_secret(), keyring.signing_secret());
+    }
+
+    #[test]
+    fn a_lost_key_that_is_found_again_opens_its_values() {
+        let (keyring, sealed) = sealed_with_old();
+        let rotated = read(&keyring, &["new"]).rotated(&masters(&["new"])).expect("a keyring");
+        assert_eq!(rotated.check(), Ok(()));
+        assert_eq!(rotated.open(b"name", &sealed), Err(wrong_key()));
+        assert!(read(&rotated, &["new", "old"]).open(b"name", &sealed).is_ok());
+    }
+}

@@ -1,0 +1,254 @@
+//! Sealed secrets on a node with a cluster file: where they must not appear, rotation, and restores.
+
+use crate::common::free_ports;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use synod_testkit::wait_until;
+
+const SYNOD: &str = env!("CARGO_BIN_EXE_synod");
+const S3_KEY: &str = "Zq7vK2xW9mTb4RcYh8LdN3pF";
+const FIRST: &str = "u5GjE1sA6oXk0BwQy7HtC9iM";
+const SECOND: &str = "r3DnV8fJ2lPz6UeS4aKg1OxT";
+/// The contents of an ordinary file. A scan that misses them proves nothing.
+const CONTROL: &str = "b9YhI4cL7qWm2NvR5tGs8EzA";
+
+/// Runs a program in `dir`, and returns its output, or its error output if it fails.
+fn run(dir: &Path, program: &str, args: &[&str]) -> Result<String, String> {
+    let out = Command::new(program).current_dir(dir).args(args).stdin(Stdio::null()).output();
+    let out = out.expect("it runs");
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
+    if out.status.success() { Ok(text(&out.stdout)) } else { Err(text(&out.stderr)) }
+}
+
+struct Node {
+    child: Child,
+    dir: PathBuf,
+    log: PathBuf,
+    cluster_file: &'static str,
+    endpoint: String,
+    objects: String,
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        if std::thread::panicking() {
+            eprintln!("{}", std::fs::read_to_string(&self.log).unwrap_or_default());
+        }
+    }
+}
+
+impl Node {
+    /// Starts a node on the data directory `data`. If that is new, it is restored from `backup.db`,
+    /// if there is one.
+    fn start(dir: &Path, ports: &[u16], data: &str, cluster_file: &'static str) -> Node {
+        let [endpoint, peer, objects] =
+            [0, 1, 2].map(|n| format!("https://127.0.0.1:{}", ports[n]));
+        let members = format!("default={peer}");
+        let member = ["--data-dir", data, "--initial-cluster", members.as_str()];
+        if dir.join("backup.db").exists() && !dir.join(data).exists() {
+            let restore = [["snapshot", "restore", "backup.db"].as_slice(), member.as_slice()];
+            run(dir, SYNOD, &restore.concat()).expect("a restore needs no key");
+        }
+        let log = dir.join(format!("{data}.log"));
+        let child = Command::new(SYNOD)
+            .current_dir(dir)
+            .args(["server", "--cluster-file", cluster_file, "--bcrypt-cost", "4"])
+            .args(member)
+            .args(["--listen-http-urls", "", "--listen-client-urls", &endpoint])
+            .args(["--listen-peer-urls", &peer, "--listen-s3-urls", &objects])
+            .stdin(Stdio::null())
+            .stderr(std::fs::File::create(&log).expect("a log"))
+            .spawn()
+            .expect("it starts");
+        let node = Node { child, dir: dir.to_owned(), log, cluster_file, endpoint, objects };
+        node.wait_for_log("ready to serve client requests");
+        node.ok(&format!("certificate root --cluster-file {cluster_file}"));
+        node
+    }
+
+    fn wait_for_log(&self, words: &str) {
+        wait_until(words, || {
+            std::fs::read_to_string(&self.log).is_ok_and(|log| log.contains(words))
+        });
+    }
+
+    fn synod(&self, line: &str) -> Result<String, String> {
+        let mut args: Vec<&str> = line.split(' ').collect();
+        if args[0] != "certificate" {
+            args.extend([
+                "--endpoints",
+                self.endpoint.as_str(),
+                "--cluster-file",
+                self.cluster_file,
+            ]);
+        }
+        run(&self.dir, SYNOD, &args)
+    }
+
+    fn ok(&self, line: &str) -> String {
+        self.synod(line).unwrap_or_else(|why| panic!("{line}: {why}"))
+    }
+
+    /// Runs curl, and returns what it has received, also if its time ran out.
+    fn curl(&self, args: &[&str]) -> String {
+        let mut curl = Command::new("curl");
+        curl.current_dir(&self.dir).args(["-sN", "-m", "60", "--cacert", "ca.pem"]).args(args);
+        String::from_utf8_lossy(&curl.output().expect("curl runs").stdout).into_owned()
+    }
+
+    /// Calls the JSON gateway as root.
+    fn gateway(&self, path: &str, request: &Value, seconds: &str) -> String {
+        let (url, body) = (format!("{}/v3/{path}", self.endpoint), request.to_string());
+        self.curl(&["--cert", "root.pem", "--key", "root.key", "-m", seconds, "-d", &body, &url])
+    }
+
+    fn log_in(&self) -> String {
+        self.gateway("auth/authenticate", &json!({"name": "ann", "password": "ann"}), "60")
+    }
+
+    fn token(&self) -> String {
+        let answer = self.log_in();
+        let parsed: Value = serde_json::from_str(&answer).expect("JSON");
+        parsed["token"].as_str().unwrap_or_else(|| panic!("no token: {answer}")).to_owned()
+    }
+
+    fn accepts_token(&self, token: &str) -> bool {
+        let header = format!("Authorization: {token}");
+        self.curl(&["-H", &header, &format!("{}/synod/secrets", self.endpoint)]) == "sealed\n"
+    }
+
+    /// Returns the cluster's pair as `ACCESS:SECRET`.
+    fn pair(&self) -> String {
+        let pair: Value = serde_json::from_str(&self.ok("object key --output json")).expect("JSON");
+        let field = |name: &str| pair[name].as_str().expect("a field").to_owned();
+        format!("{}:{}", field("access_key"), field("secret_key"))
+    }
+
+    fn accepts_pair(&self, pair: &str) -> bool {
+        let (url, header) =
+            (format!("{}/", self.objects), "x-amz-content-sha256: UNSIGNED-PAYLOAD");
+        self.curl(&["--aws-sigv4", "aws:amz:us-east-1:s3", "-u", pair, "-H", header, &url])
+            .contains("ListAllMyBucketsResult")
+    }
+}
+
+/// Returns the contents of all files below a directory.
+fn contents(dir: &Path) -> Vec<u8> {
+    let mut all = Vec::new();
+    for entry in std::fs::read_dir(dir).expect("a directory") {
+        let path = entry.expect("an entry").path();
+        let bytes =
+            if path.is_dir() { contents(&path) } else { std::fs::read(&path).expect("a file") };
+        // The journal's segments are mostly unused.
+        let used = bytes.chunks(4096).filter(|block| **block != [0u8; 4096]);
+        used.for_each(|block| all.extend_from_slice(block));
+    }
+    all
+}
+
+/// Looks for a secret as it is, and in Base64 at each alignment.
+fn holds(text: &str, secret: &str) -> bool {
+    text.contains(secret)
+        || (0..3).any(|at| text.contains(&BASE64_STANDARD.encode(&secret[at..at + 18])))
+}
+
+fn assert_sealed(place: &str, bytes: &[u8], secrets: &[&str]) {
+    let text = String::from_utf8_lossy(bytes);
+    assert!(holds(&text, CONTROL), "the scan does not see into {place}");
+    for secret in secrets {
+        assert!(!holds(&text, secret), "{place} holds {secret}");
+    }
+    // The secrets that the node has made itself are not known here, but their fields are.
+    for field in [r#""secret_key":""#, r#"{"secret":""#] {
+        assert!(!text.contains(field), "{place} holds {field}");
+    }
+}
+
+/// Plants secrets, rotates, saves `backup.db`, and scans. Returns the pair and a token that are valid.
+fn plant_and_scan(dir: &Path, ports: &[u16]) -> (String, String) {
+    let node = Node::start(dir, ports, "first", "old.pem");
+    node.wait_for_log("ready to serve objects");
+    assert_eq!(node.ok("secrets status"), "sealed");
+    node.ok(&format!(r#"put synod/s3/access {{"access_key":"ME","secret_key":"{S3_KEY}"}}"#));
+    node.ok(&format!("file set config {CONTROL}"));
+    node.ok(&format!("file set password {FIRST} --secret"));
+    // The file stays secret without the flag.
+    node.ok(&format!("file set password {SECOND}"));
+    node.gateway("auth/user/add", &json!({"name": "ann", "password": "ann"}), "60");
+    let (old_pair, old_token) = (node.pair(), node.token());
+    assert_eq!(old_pair, format!("ME:{S3_KEY}"));
+    assert!(node.accepts_pair(&old_pair) && node.accepts_token(&old_token));
+
+    node.ok("secrets rotate");
+    let (pair, token) = (node.pair(), node.token());
+    assert!(!node.accepts_pair(&old_pair) && !node.accepts_token(&old_token));
+    assert!(node.accepts_pair(&pair) && node.accepts_token(&token));
+    assert_eq!(node.ok("file get password"), SECOND);
+    assert!(node.synod("del synod/keyring").is_err());
+
+    let secrets = [S3_KEY, FIRST, SECOND, pair.split_once(':').expect("a pair").1];
+    let range = node.gateway("kv/range", &json!({"key": "AA==", "range_end": "AA=="}), "60");
+    assert_sealed("a range", range.as_bytes(), &secrets);
+    let history = json!({"key": "AA==", "range_end": "AA==", "start_revision": 1, "prev_kv": true});
+    let mut events = String::new();
+    wait_until("a watch", || {
+        events = node.gateway("watch", &json!({"create_request": history}), "1");
+        holds(&events, CONTROL)
+    });
+    assert_sealed("a watch", events.as_bytes(), &secrets);
+    node.ok("snapshot save backup.db");
+    drop(node);
+    assert_sealed("the snapshot", &std::fs::read(dir.join("backup.db")).expect("a file"), &secrets);
+    assert_sealed("the data directory", &contents(&dir.join("first")), &secrets);
+    let log = std::fs::read_to_string(dir.join("first.log")).expect("a log");
+    assert!(log.contains("SecretsRotate") && !secrets.iter().any(|secret| holds(&log, secret)));
+    (pair, token)
+}
+
+#[test]
+fn secrets_are_sealed_and_open_only_with_the_cluster_file() {
+    let (folder, ports) = (tempfile::tempdir().expect("a folder"), free_ports(3));
+    let dir = folder.path();
+    for file in ["old.pem", "new.pem", "both.pem"] {
+        run(dir, SYNOD, &["cluster-file", file]).expect("a cluster file");
+    }
+    let read = |file: &str| std::fs::read_to_string(dir.join(file)).expect("a file");
+    std::fs::write(dir.join("both.pem"), read("new.pem") + &read("old.pem")).expect("a file");
+    let (pair, token) = plant_and_scan(dir, &ports);
+
+    // A restore with the key opens everything, and a start with both files hands over to the new one.
+    let node = Node::start(dir, &ports, "restored", "both.pem");
+    assert_eq!(node.ok("file get password"), SECOND);
+    let keyring = json!({"key": BASE64_STANDARD.encode("synod/keyring")});
+    wait_until("the keyring is written a third time", || {
+        let found: Value =
+            serde_json::from_str(&node.gateway("kv/range", &keyring, "60")).unwrap_or_default();
+        found["kvs"][0]["version"] == "3"
+    });
+    drop(node);
+    let node = Node::start(dir, &ports, "restored", "new.pem");
+    assert_eq!(node.ok("file get password"), SECOND);
+    assert!(node.accepts_pair(&pair) && node.accepts_token(&token));
+    drop(node);
+
+    // Without the key, the node says so and makes no new secrets.
+    let node = Node::start(dir, &ports, "keyless", "new.pem");
+    node.wait_for_log("lacks the key");
+    assert_eq!(node.ok("secrets status"), "wrong-key");
+    assert_eq!(node.ok("file get config"), CONTROL);
+    for line in ["file get password", "file set password x", "object key", "secrets rotate"] {
+        let why = node.synod(line).expect_err(line);
+        assert!(why.contains("lacks the key"), "{line}: {why}");
+    }
+    assert!(node.log_in().contains("lacks the key"));
+
+    node.ok("secrets rotate --lost-key");
+    assert!(node.accepts_pair(&node.pair()) && node.accepts_token(&node.token()));
+    assert!(node.synod("file get password").is_err());
+    node.ok(&format!("file set password {FIRST}"));
+    assert_eq!(node.ok("file get password"), FIRST);
+}
