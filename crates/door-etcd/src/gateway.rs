@@ -245,8 +245,10 @@ async fn call(
             .header("te", "trailers")
             .body(body)
             .map_err(|e| Status::internal(e.to_string()))?;
-        if let Some(fence) = headers.get(FENCE_HEADER) {
-            request.headers_mut().insert(FENCE_HEADER, fence.clone());
+        for name in [FENCE_HEADER, synod_coord::file::SECRET_HEADER] {
+            if let Some(value) = headers.get(name) {
+                request.headers_mut().insert(name, value.clone());
+            }
         }
         match site.routes.call(request).await {
             Ok(answer) => answer,

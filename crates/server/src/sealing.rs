@@ -166,7 +166,7 @@ mod tests {
         let both = private_keys(&format!("{old}{new}"));
         assert_eq!(both.len(), 2);
         assert_ne!(both[0], both[1]);
-        assert_eq!(private_keys(&new.replace('\n', "\r\n")), [both[1].clone()]);
+        assert_eq!(private_keys(&new.replace('\n', "\r\n")), both[1..]);
     }
 
     #[test]
