@@ -4,12 +4,12 @@ use crate::Registry;
 use crate::unpack::{self, BYTES_MAX};
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, Permissions};
-use std::io::{self, Read};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex as Lock, PoisonError};
 use std::time::SystemTime;
-use synod_disk::{Cache, Claim, Class, Entry};
+use synod_disk::{Cache, Entry};
 use synod_oci::{Config, Digest};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
@@ -20,26 +20,6 @@ const ROOT: &str = "root";
 const CONFIG: &str = "config.json";
 /// Folders with this beginning are not whole, or about to go.
 const PARTIAL: &str = "partial-";
-/// Bytes of a layer that are unpacked between two checks of the disk, and the space that is claimed for
-/// them: gzip expands data at most about a thousand times.
-const STEP: usize = 4 << 10;
-const STEP_UNPACKED: u64 = 4 << 20;
-
-/// Reads a layer only while the disk has room for what it unpacks to.
-struct Budgeted<'a, R> {
-    layer: R,
-    dir: &'a Path,
-    claim: Option<Claim>,
-}
-
-impl<R: Read> Read for Budgeted<'_, R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.claim.take();
-        self.claim.replace(synod_disk::claim(self.dir, Class::Bulk, STEP_UNPACKED)?);
-        let step = buffer.len().min(STEP);
-        self.layer.read(&mut buffer[..step])
-    }
-}
 
 /// An unpacked image. It stays as long as somebody has this.
 #[derive(Debug)]
@@ -138,8 +118,7 @@ impl Images {
         fs::write(folder.join(CONFIG), config)?;
         let mut left = BYTES_MAX;
         for layer in &layers {
-            let source = Budgeted { layer: registry.layer(layer), dir: folder, claim: None };
-            unpack::layer(&root, layer, source, &mut left)?;
+            unpack::layer(&root, layer, registry.layer(layer), &mut left)?;
         }
         Ok(())
     }

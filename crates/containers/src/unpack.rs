@@ -16,6 +16,7 @@ use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
+use synod_disk::{Claim, Class};
 use synod_oci::{Descriptor, Digest};
 use tar::{Archive, Entry, EntryType};
 
@@ -28,6 +29,10 @@ const PATH_MAX: usize = 4_096;
 const HEADERS_MAX: u64 = 1 << 20;
 /// The most bytes in all paths of one layer, which are kept in memory while it is unpacked.
 const PATHS_MAX: usize = 256 << 20;
+/// Bytes of an archive between two checks of the disk, and the space that they can take: a directory
+/// has 512 bytes in the archive, and a block of 4 KiB on the disk.
+const STEP: usize = 512 << 10;
+const STEP_ON_DISK: u64 = 8 * STEP as u64;
 /// Bytes that are read at once.
 const READ: usize = 256 << 10;
 /// What says that a file of a lower layer is gone begins so; this one says it of all that is in its folder.
@@ -78,6 +83,29 @@ impl<R: Read> Read for Metered<'_, R> {
     }
 }
 
+/// Yields an archive's bytes only while the disk has room for them.
+struct Budgeted<'a, R> {
+    archive: R,
+    dir: &'a Path,
+    claim: Option<Claim>,
+    /// Bytes that may be read before the next claim.
+    left: usize,
+}
+
+impl<R: Read> Read for Budgeted<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.left == 0 {
+            self.claim.take();
+            self.claim.replace(synod_disk::claim(self.dir, Class::Bulk, STEP_ON_DISK)?);
+            self.left = STEP;
+        }
+        let most = buffer.len().min(self.left);
+        let count = self.archive.read(&mut buffer[..most])?;
+        self.left -= count;
+        Ok(count)
+    }
+}
+
 /// Refuses content that is not what a manifest names.
 pub fn check(digest: &Digest, content: &[u8]) -> io::Result<()> {
     let mut sum = Context::new(&SHA256);
@@ -100,9 +128,9 @@ fn invalid(why: impl Into<String>) -> io::Error {
 /// Unpacks a layer over those that are in the folder. `left`: bytes that the image may still take.
 pub fn layer(root: &Path, from: &Descriptor, source: impl Read, left: &mut u64) -> io::Result<()> {
     let mut summed = Summed { source, sum: Context::new(&SHA256), size: 0 };
-    let root = fs::open(root, OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
-    let mut layer = Layer { root, added: BTreeSet::new(), added_bytes: 0, left };
-    layer.unpack(&mut summed)?;
+    let fd = fs::open(root, OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+    let mut layer = Layer { root: fd, added: BTreeSet::new(), added_bytes: 0, left };
+    layer.unpack(Budgeted { archive: archive(&mut summed)?, dir: root, claim: None, left: 0 })?;
     // An archive ends before its file does.
     io::copy(&mut summed, &mut io::sink())?;
     if summed.size != from.size {
@@ -195,9 +223,9 @@ fn plain(path: &Path) -> io::Result<PathBuf> {
 }
 
 impl Layer<'_> {
-    fn unpack(&mut self, source: &mut impl Read) -> io::Result<()> {
+    fn unpack(&mut self, source: impl Read) -> io::Result<()> {
         let allowance = Cell::new(HEADERS_MAX);
-        let mut archive = Archive::new(Metered { source: archive(source)?, allowance: &allowance });
+        let mut archive = Archive::new(Metered { source, allowance: &allowance });
         for (number, entry) in archive.entries()?.enumerate() {
             let mut entry = entry?;
             let link_length = entry.link_name_bytes().map_or(0, |target| target.len());

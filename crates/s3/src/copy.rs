@@ -6,6 +6,7 @@ use crate::conditions::{Conditions, range};
 use crate::copies::{Writer, Written};
 use crate::error::{Outcome, Refused};
 use crate::history::{is_id, need_version};
+use crate::hub::Hub;
 use crate::keyspace::Head;
 use crate::md5::Md5;
 use crate::multipart;
@@ -18,6 +19,7 @@ use crate::sums::{self, Kind, Running};
 use crate::xml::Xml;
 use crate::{lock, read, tags, time};
 use http::{Response, StatusCode};
+use std::sync::Arc;
 use synod_http::Body;
 
 /// What is to be copied.
@@ -90,6 +92,7 @@ fn tell_versions(answer: &mut Response<Body>, source: Option<&str>, done: &Done)
 /// Copies the bytes from one on and before another.
 async fn copy(
     call: &Call,
+    hub: &Arc<Hub>,
     source: &Head,
     (from, to): (u64, u64),
     kind: Option<Kind>,
@@ -103,7 +106,7 @@ async fn copy(
     if from < to {
         let place = call.hub.transfer()?;
         let name = (&*call.bucket, &*call.key);
-        let mut writer = Writer::begin(&call.hub, name, Some(to - from)).await?;
+        let mut writer = Writer::begin(hub, name, Some(to - from)).await?;
         let mut pieces = read::read(&call.hub, source.pieces.clone(), from, to, place);
         while let Some(data) = pieces.next().await {
             let data = data?;
@@ -154,7 +157,7 @@ pub async fn object(call: &Call) -> Outcome<Response<Body>> {
     let locked = lock::of_headers(headers, &bucket)?;
     let (owner, acl) = access::of_new_object(call).await?;
     let kind = call.header("x-amz-checksum-algorithm").map(Kind::of).transpose()?;
-    let (written, sums) = copy(call, &source, (0, source.size), kind).await?;
+    let (written, sums) = copy(call, &call.hub, &source, (0, source.size), kind).await?;
     let mut head = Head {
         size: source.size,
         etag: hex(&sums.md5),
@@ -214,7 +217,9 @@ pub async fn part(call: &Call) -> Outcome<Response<Body>> {
         None => (0, source.size),
         Some(text) => whole_range(text, source.size)?,
     };
-    let (written, sums) = copy(call, &source, bytes, upload.sum.map(|(kind, _)| kind)).await?;
+    let hub = call.hub.for_part(multipart::id(call), number);
+    let (written, sums) =
+        copy(call, &hub, &source, bytes, upload.sum.map(|(kind, _)| kind)).await?;
     let part = multipart::record(call, number, written, &sums).await?;
     let mut xml = Xml::new("CopyPartResult");
     xml.text("LastModified", &time::iso(part.modified));

@@ -85,6 +85,7 @@ mod xml;
 
 pub use access::Right;
 pub use blob_id::BlobId;
+pub use credentials::new_secrets;
 pub use explain::{Explained, Held, Piece};
 pub use holders::Holders;
 pub use keyspace::{

@@ -40,7 +40,7 @@ fn whole_name(whole: bool) -> &'static str {
     if whole { "FULL_OBJECT" } else { "COMPOSITE" }
 }
 
-fn id(call: &Call) -> &str {
+pub fn id(call: &Call) -> &str {
     call.query.get("uploadId").unwrap_or_default()
 }
 

@@ -39,6 +39,11 @@ impl DiskStore {
         let lock = lock(&root)?;
         let number = match current(&root)? {
             Some(number) => number,
+            // `CURRENT` is written before the first generation, so it was lost, and any of them may count.
+            None if !generations(&root)?.is_empty() => {
+                let missing = root.join(CURRENT);
+                return Err(StoreError::corrupt(format!("{} is missing", missing.display())));
+            }
             None => {
                 set_current(&root, 1)?;
                 1
@@ -99,19 +104,20 @@ fn set_current(root: &Path, number: u64) -> Result<(), StoreError> {
     written().map_err(|e| at("writing CURRENT", root, &e))
 }
 
+/// Lists the directories of all generations.
+fn generations(root: &Path) -> Result<Vec<PathBuf>, StoreError> {
+    let entries = fs::read_dir(root).and_then(|entries| entries.collect::<Result<Vec<_>, _>>());
+    let mut entries = entries.map_err(|e| at("listing generations", root, &e))?;
+    entries.retain(|entry| entry.file_name().to_string_lossy().starts_with("generation-"));
+    Ok(entries.iter().map(fs::DirEntry::path).collect())
+}
+
 fn remove_others(root: &Path, number: u64) -> Result<(), StoreError> {
     let keep = folder(root, number);
-    let removed = || -> std::io::Result<()> {
-        for entry in fs::read_dir(root)? {
-            let path = entry?.path();
-            let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-            if name.starts_with("generation-") && path != keep {
-                fs::remove_dir_all(&path)?;
-            }
-        }
-        Ok(())
-    };
-    removed().map_err(|e| at("removing an old generation", root, &e))
+    for path in generations(root)?.iter().filter(|path| **path != keep) {
+        fs::remove_dir_all(path).map_err(|e| at("removing an old generation", root, &e))?;
+    }
+    Ok(())
 }
 
 fn no_staging() -> StoreError {

@@ -50,3 +50,14 @@ fn is_locked_while_open() {
     drop(first);
     DiskStore::open(folder.path(), DiskOptions::default()).expect("it is free again");
 }
+
+#[test]
+fn a_lost_current_file_deletes_no_generation() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let generation = folder.path().join("generation-7");
+    std::fs::create_dir(&generation).expect("a directory");
+    let error =
+        DiskStore::open(folder.path(), DiskOptions::default()).err().expect("it is refused");
+    assert!(error.is_damage() && error.to_string().contains("CURRENT is missing"), "{error}");
+    assert!(generation.exists());
+}
