@@ -76,7 +76,7 @@ pub use registry::{
     read_instances, register,
 };
 pub use reserved::{
-    KEYRING, Keeper, Over, Touches, is_of_jobs, is_reserved, touches, written_over,
+    KEYRING, Keeper, Over, Touches, around_keyring, is_of_jobs, is_reserved, touches, written_over,
 };
 pub use reserved::{S3_ACCESS, S3_BUCKETS, S3_SECRET, S3_USERS, covers_secret, is_secret};
 pub use rights::{

@@ -93,10 +93,10 @@ fn keeper_of(key: &[u8]) -> Option<Keeper> {
 /// The prefixes that must be empty for a deletion that spans reserved keys.
 fn records() -> impl Iterator<Item = &'static str> {
     let whole = |(prefix, keeper): &&(&str, Keeper)| match keeper {
-        Keeper::Files => false,
+        Keeper::Files | Keeper::Sealing => false,
         // The others go with their buckets; what is left of one may go.
         Keeper::Objects => *prefix == S3_BUCKETS,
-        Keeper::Records | Keeper::Jobs | Keeper::Znodes | Keeper::Sealing => true,
+        Keeper::Records | Keeper::Jobs | Keeper::Znodes => true,
     };
     RESERVED.iter().filter(whole).map(|(prefix, _)| *prefix)
 }
@@ -143,6 +143,8 @@ pub struct Over {
     pub records: bool,
     /// Files.
     pub files: bool,
+    /// The keyring.
+    pub keyring: bool,
 }
 
 impl Over {
@@ -165,8 +167,25 @@ impl Over {
         if self.files {
             all.push(no_files());
         }
+        if self.keyring {
+            all.push(nothing(KEYRING));
+        }
         all
     }
+}
+
+/// Splits a range that spans the keyring into the parts before and after it. Returns `None` for
+/// any other range.
+pub fn around_keyring(range: &KeyRange) -> Option<Vec<KeyRange>> {
+    let keyring = prefix_range(KEYRING.as_bytes());
+    if range.end.is_empty() || range.key >= keyring.key || !range.overlaps(&keyring) {
+        return None;
+    }
+    let mut parts = vec![KeyRange { key: range.key.clone(), end: keyring.key }];
+    if range.end == b"\0"[..] || range.end > keyring.end {
+        parts.push(KeyRange { key: keyring.end, end: range.end.clone() });
+    }
+    Some(parts)
 }
 
 /// What an operation of a client's could delete among reserved keys. The error says whose keys it
@@ -195,13 +214,15 @@ pub fn written_over(op: &Op, jobs: bool) -> Result<Over, Keeper> {
                 true => range.key.starts_with(FILES.as_bytes()),
                 false => range.overlaps(&prefix_range(FILES.as_bytes())),
             };
-            Ok(Over { records, files })
+            Ok(Over { records, files, keyring: around_keyring(range).is_some() })
         }
         Op::Txn(txn) => {
             let mut all = Over::default();
             for op in txn.success.iter().chain(&txn.failure) {
-                let Over { records, files } = written_over(op, jobs)?;
-                all = Over { records: all.records | records, files: all.files | files };
+                let over = written_over(op, jobs)?;
+                all.records |= over.records;
+                all.files |= over.files;
+                all.keyring |= over.keyring;
             }
             Ok(all)
         }
@@ -263,10 +284,10 @@ mod tests {
 
     #[test]
     fn a_deletion_says_what_it_could_take_with_it() {
-        let over = |records, files| Ok(Over { records, files });
+        let over = |records, files| Ok(Over { records, files, keyring: false });
         for (key, end, jobs, found) in [
             ("a", "b", false, over(false, false)),
-            ("\0", "\0", false, over(true, true)),
+            ("\0", "\0", false, Ok(Over { records: true, files: true, keyring: true })),
             ("synod/office", "synod/p", false, over(true, false)),
             ("synod/f", "synod/g", false, over(false, true)),
             ("synod/file/node/01/n", "", false, over(false, true)),
@@ -276,7 +297,18 @@ mod tests {
         ] {
             assert_eq!(written_over(&delete(key, end), jobs), found, "{key:?} to {end:?}");
         }
-        let shown = |records, files| Over { records, files }.nothing_there().len();
-        assert_eq!([shown(false, false), shown(false, true), shown(true, true)], [0, 1, 13]);
+        let shown = |records, files| Over { records, files, keyring: files }.nothing_there().len();
+        assert_eq!([shown(false, false), shown(false, true), shown(true, true)], [0, 2, 13]);
+    }
+
+    #[test]
+    fn a_range_is_split_around_the_keyring() {
+        let range =
+            |key: &'static str, end: &'static str| KeyRange { key: key.into(), end: end.into() };
+        let parts = vec![range("a", KEYRING), range("synod/keyrinh", "\0")];
+        assert_eq!(around_keyring(&range("a", "\0")), Some(parts.clone()));
+        assert_eq!(around_keyring(&range("a", "synod/keyring0")), Some(parts[..1].to_vec()));
+        assert!(parts.iter().all(|part| around_keyring(part).is_none()));
+        assert_eq!(around_keyring(&range("a", "")), None);
     }
 }

@@ -4,8 +4,10 @@
 use crate::sealing::{seal_op, writes_secret};
 use crate::{Error, Keyspace, Result, Stamp};
 use synod_coord::file::FILES;
-use synod_coord::{Keeper, Over, Sequencer, prefix_range, written_over};
-use synod_mvcc::{Command, Op, OpResult, Outcome, RangeRequest, TxnRequest, check_txn};
+use synod_coord::{Keeper, Over, Sequencer, around_keyring, prefix_range, written_over};
+use synod_mvcc::{
+    Command, DeleteRequest, KeyRange, Op, OpResult, Outcome, RangeRequest, TxnRequest, check_txn,
+};
 
 /// What a writing request shows of whoever sends it.
 #[derive(Clone, Debug, Default)]
@@ -42,7 +44,7 @@ fn not_deleted(files: bool) -> Error {
              was deleted"
         ),
         false => {
-            "the keyring, sessions, what they hold, buckets or znodes are in the range, and only the \
+            "sessions, what they hold, buckets, znodes or the keyring are in the range, and only the \
              calls for them end them; nothing was deleted"
                 .into()
         }
@@ -78,6 +80,11 @@ impl Keyspace {
         if over.is_nothing() {
             return self.write_while_held(op, shown.fence).await;
         }
+        if let Op::Delete(delete) = &op
+            && let Some(parts) = around_keyring(&delete.range)
+        {
+            return Box::pin(self.delete_parts(parts, delete.prev_kv, shown)).await;
+        }
         let txn = if_nothing_there(op, over);
         // One level deeper than what was checked.
         check_txn(&txn, usize::MAX)?;
@@ -95,6 +102,30 @@ impl Keyspace {
             Some(OpResult::Txn(inner)) => Ok((Outcome::Txn(inner), at)),
             _ => Err(Error::Internal("a delete was answered with something else".into())),
         }
+    }
+
+    /// Deletes several ranges in one revision, and answers as for one. The keyring of a sealed
+    /// cluster always exists, so a delete of all keys has to go around it.
+    async fn delete_parts(
+        &self,
+        parts: Vec<KeyRange>,
+        prev_kv: bool,
+        shown: Credentials,
+    ) -> Result<(Outcome, Stamp)> {
+        let deletes = parts.into_iter().map(|range| Op::Delete(DeleteRequest { range, prev_kv }));
+        let txn = TxnRequest { success: deletes.collect(), ..TxnRequest::default() };
+        let (result, at) = match self.write(Op::Txn(txn), shown).await? {
+            (Outcome::Txn(result), at) => (result, at),
+            (other, _) => return Err(Error::unexpected(&other)),
+        };
+        let (mut count, mut previous) = (0, Vec::new());
+        for response in result.responses {
+            if let OpResult::Delete(deleted, pairs) = response {
+                count += deleted;
+                previous.extend(pairs);
+            }
+        }
+        Ok((Outcome::Delete(count, previous), at))
     }
 
     async fn write_while_held(&self, op: Op, fence: Option<Sequencer>) -> Result<(Outcome, Stamp)> {
@@ -115,7 +146,7 @@ impl Keyspace {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use synod_mvcc::{DeleteRequest, KeyRange, PutRequest};
+    use synod_mvcc::PutRequest;
 
     /// A transaction over several cells shows nothing: what could be wrong is refused.
     #[test]

@@ -189,6 +189,10 @@ fn plant_and_scan(dir: &Path, ports: &[u16]) -> (String, String) {
     assert!(node.accepts_pair(&pair) && node.accepts_token(&token));
     assert_eq!(node.ok("file get password"), SECOND);
     assert!(node.synod("del synod/keyring").is_err());
+    node.ok("put synod/ka before-the-keyring");
+    node.ok("put synod/kz after-the-keyring");
+    assert_eq!(node.ok("del synod/k --prefix"), "2");
+    assert_eq!(node.ok("secrets status"), "sealed");
 
     let secrets = [S3_KEY, FIRST, SECOND, pair.split_once(':').expect("a pair").1];
     let range = node.gateway("kv/range", &json!({"key": "AA==", "range_end": "AA=="}), "60");
