@@ -36,6 +36,7 @@
 
 mod access;
 mod acquire;
+mod authorize;
 mod claim;
 mod clock;
 mod deadlock;
@@ -57,6 +58,7 @@ pub mod txn;
 
 pub use access::{Kind, Need, Who};
 pub use acquire::{Acquisition, Step, Way};
+pub use authorize::{Action, Denial, ResourcePolicy, decide};
 pub use claim::{Claim, SessionRecord};
 pub use clock::{DRIFT_MAX_PERCENT, SessionClock, SessionState};
 pub use deadlock::{Wait, circle};
@@ -86,8 +88,9 @@ pub use service::{
     handover_key, instance_key, office, report_key, silence_key,
 };
 pub use steps::{
-    ASKS, Entered, HELD, JOB_OFFICE, JOBS, JOBS_HEADER, Place, SESSIONS, ask_id, claim_key, enter,
-    entered, fence, fenced, leave, mark_held, read_ask_id, resign, resume, session_key, withdraw,
+    ASKS, Entered, HELD, JOB_OFFICE, JOB_RECORDS, JOBS, JOBS_HEADER, Place, SESSIONS, ask_id,
+    claim_key, enter, entered, fence, fenced, leave, mark_held, read_ask_id, resign, resume,
+    session_key, withdraw,
 };
 
 use bytes::Bytes;

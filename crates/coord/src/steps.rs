@@ -23,6 +23,9 @@ pub(crate) const CLAIMS: &str = "synod/claim/";
 /// whoever writes a job runs a program, and pages in a browser cannot send that header.
 pub const JOBS: &str = "synod/job/";
 
+/// The prefix of the records that describe jobs; the name follows.
+pub const JOB_RECORDS: &str = "synod/job/job/";
+
 /// The header (gRPC metadata) of requests that write the keys of jobs.
 pub const JOBS_HEADER: &str = "synod-jobs";
 

@@ -3,7 +3,8 @@
 use crate::gateway;
 use synod_http::{Request, about_node, is_grpc};
 pub(crate) use synod_services::access::{
-    Asker, Need, Who, asked_by, asker, at_once, from, is_root_or, on_behalf, permit_txn, spawn, who,
+    Action, Asker, Method, Need, Who, asked_by, asker, at_once, authorize, from, on_behalf,
+    permit_txn, spawn, who,
 };
 
 /// What a request needs, by its path.

@@ -1,6 +1,6 @@
 //! Users, roles and tokens, as etcd's clients manage them.
 
-use crate::access::{Who, from, is_root_or, who};
+use crate::access::{Action, Who, authorize, from};
 use crate::etcd::Etcd;
 use crate::{convert, error};
 use bytes::Bytes;
@@ -116,9 +116,7 @@ macro_rules! changes {
             ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
                 let name = request.into_inner().name;
                 let users = self.handle().published().users().clone();
-                if users.enabled && !is_root_or(&users, &name) {
-                    return Err(error::permission_denied());
-                }
+                authorize(&users, Action::OwnedBy(&name)).map_err(error::of)?;
                 let user = users.users.get(&name).ok_or_else(error::no_user)?;
                 let (header, roles) = (Some(self.header_now()), user.roles.iter().cloned().collect());
                 Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
@@ -138,13 +136,7 @@ macro_rules! changes {
             ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
                 let role = request.into_inner().role;
                 let users = self.handle().published().users().clone();
-                let own = match who() {
-                    Who::User(name) => users.users.get(&*name).is_some_and(|u| u.roles.contains(&role)),
-                    _ => false,
-                };
-                if users.enabled && !own && !is_root_or(&users, ROOT) {
-                    return Err(error::permission_denied());
-                }
+                authorize(&users, Action::ReadRole(&role)).map_err(error::of)?;
                 let all = Grant {
                     range: KeyRange { key: Bytes::new(), end: Bytes::from_static(&[0]) },
                     read: true,

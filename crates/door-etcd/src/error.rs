@@ -56,7 +56,6 @@ errors_of_services! {
     no_role: StateError::Users(UsersError::NoRole);
     request_too_large: Error::TooLarge;
     user_empty: Error::Nobody;
-    permission_denied: Error::Denied;
     no_leader: Refusal::NoLeader;
     not_leader: Refusal::NotLeader;
     stopped: RequestError::Stopped;

@@ -1,7 +1,7 @@
 //! The calls that are made most, which run on the bare stream. Each has a future of its own size: one for
 //! any of them would take longer to fill than a put takes to decode.
 
-use crate::access::{Asker, asked_by};
+use crate::access::{Asker, Method, asked_by};
 use crate::coord::{check_fence, shown_by};
 use crate::etcd::Etcd;
 use crate::{error, grpc};
@@ -48,6 +48,7 @@ impl Hot {
     }
 
     pub fn answer(self, door: &Etcd, asker: Asker, request: Request) -> Answer {
+        let asker = asker.calling(Method::Static(HOT_PATHS[self as usize]));
         match self {
             Hot::Range => self.run(
                 (door, asker, request),

@@ -9,7 +9,7 @@ use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::maintenance_server::Maintenance;
 use synod_host::RequestError;
 use synod_mvcc::{AlarmKind, Command};
-use synod_services::snapshot;
+use synod_services::{audit, snapshot};
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{self, error::TrySendError};
 use tokio_stream::Stream;
@@ -197,6 +197,7 @@ impl Maintenance for Etcd {
                 "synod: {SNAPSHOTS_MAX} snapshots are being saved from this member: try again, or another"
             ))
         })?;
+        audit::snapshot();
         // Synod's own commands are Rust programs. All others expect what etcd gives.
         let agent = request.metadata().get("user-agent").and_then(|agent| agent.to_str().ok());
         let as_etcd = agent.is_some_and(|agent| !agent.starts_with("tonic/"));

@@ -14,7 +14,6 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 use synod_http::{Counts, Kind, Slow, Subject, TRACE_HEADER, Until};
 use synod_metrics::{Counter, Histogram};
-use synod_services::audit;
 use tonic::{Code, Status};
 
 const CODES: usize = 17;
@@ -181,11 +180,6 @@ impl Started {
     fn end(&mut self, code: Code, asked: Option<&Subject>) {
         let Some(stat) = self.stat.take() else { return };
         let name = CODE_NAMES[code as usize % CODES];
-        if matches!(code, Code::PermissionDenied | Code::Unauthenticated) {
-            let asked = asked.or(self.about.as_ref().map(|about| &about.asked));
-            let key = asked.map(|asked| &asked.key[..]).unwrap_or_default();
-            audit::refused(&who(), from(), &stat.path, key, name);
-        }
         stat.handled[code as usize % CODES].inc();
         let us = self.at.elapsed().as_micros() as u64;
         stat.seconds.observe_us(us);

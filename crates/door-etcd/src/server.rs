@@ -1,6 +1,6 @@
 //! Which of etcd's calls and pages a request is for.
 
-use crate::access::{Asker, asked_by};
+use crate::access::{Asker, Method, asked_by};
 use crate::coord::check_fence;
 use crate::etcd::Etcd;
 use crate::grpc::{self, AnswersBody, MessageReader, StreamBody};
@@ -57,12 +57,14 @@ impl Api for Site {
         // In a box, which goes when the answer begins: a stream that lasts would keep
         // room for the largest of all calls otherwise.
         let asker = Asker::new(caller.who, Some(caller.address.ip()));
-        if request.headers().contains_key(CELL_HEADER) {
-            return Box::pin(asked_by(asker, self.clone().in_named_cell(request)));
+        let names_cell = request.headers().contains_key(CELL_HEADER);
+        if !names_cell && let Some(call) = Hot::of(&request) {
+            return call.answer(&self.door, asker, request);
         }
-        match Hot::of(&request) {
-            Some(call) => call.answer(&self.door, asker, request),
-            None => Box::pin(asked_by(asker, self.clone().respond(request))),
+        let asker = asker.calling(Method::Path(request.uri().path().into()));
+        match names_cell {
+            true => Box::pin(asked_by(asker, self.clone().in_named_cell(request))),
+            false => Box::pin(asked_by(asker, self.clone().respond(request))),
         }
     }
 

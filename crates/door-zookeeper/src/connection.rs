@@ -8,7 +8,7 @@ use crate::budget::{AUTH_BYTES, AUTH_IDS, EXPANDED_BYTES, Limit};
 use crate::follow::Told;
 use crate::jute::Put;
 use crate::metrics;
-use crate::rights::{self, Target};
+use crate::rights::Target;
 use crate::server::Inner;
 use crate::troubles::Trouble;
 use crate::watches::Client;
@@ -137,7 +137,7 @@ async fn begin(server: &Inner, wire: &mut Wire) -> io::Result<Option<Bytes>> {
 /// By which ids whoever the present task works for is known before he shows any.
 fn ids(server: &Inner) -> Vec<AuthId> {
     let mut ids: Vec<AuthId> = access::from().map(auth::from).into_iter().collect();
-    if rights::is_super(&server.cell.users()) {
+    if access::is_root(&server.cell.users()) {
         ids.push(AuthId::SUPER);
     }
     ids

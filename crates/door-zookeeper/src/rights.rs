@@ -4,17 +4,12 @@ use crate::connection::{Connection, broken};
 use bytes::Bytes;
 use std::io;
 use synod_mvcc::{Acl, AuthId, Right, Users, ZnodeOp, perms};
-use synod_services::access::{self, Need, Who};
+use synod_services::access::{self, Action, Need, ResourcePolicy, Who};
 use synod_services::{audit, znode};
-
-/// Returns whether the caller is exempt from ACLs.
-pub fn is_super(users: &Users) -> bool {
-    users.enabled && access::admits(users, &access::who(), Need::Root).is_ok()
-}
 
 /// Returns whether the caller may have a connection, and audits a refusal.
 pub fn admit(users: &Users) -> bool {
-    let admitted = !users.enabled || access::admits(users, &access::who(), Need::User).is_ok();
+    let admitted = access::allows(users, Action::Call(Need::User), ResourcePolicy::Abstains);
     if !admitted {
         audit_refusal("connect", b"");
     }
@@ -57,14 +52,14 @@ impl Target {
 impl Connection<'_> {
     /// Returns whether both the znode's ACL and the user's current roles allow reading it.
     pub fn may_read(&self, path: &[u8], acl: &Acl) -> bool {
-        acl.allows(&self.ids, perms::READ) && znode::may(&self.server.cell, path, Right::Read)
+        znode::may_read(&self.server.cell, path, acl.allows(&self.ids, perms::READ))
     }
 
     /// Fails if the user is gone, or has gained or lost the role `root`. These two are decided when a
     /// client connects. All other rights are checked for each request and event.
     pub fn check_user(&self) -> io::Result<()> {
         let users = self.server.cell.users();
-        if !admit(&users) || is_super(&users) != self.ids.contains(&AuthId::SUPER) {
+        if !admit(&users) || access::is_root(&users) != self.ids.contains(&AuthId::SUPER) {
             return Err(broken("the connection's user has changed"));
         }
         Ok(())

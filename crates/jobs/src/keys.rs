@@ -14,7 +14,7 @@ pub const TURN: &str = "synod/job/turn";
 pub const MEASURED: &str = "synod/job/measured";
 
 const OFFERS: &str = "synod/job/offer/";
-const JOBS: &str = "synod/job/job/";
+const JOBS: &str = synod_coord::JOB_RECORDS;
 const TASKS: &str = "synod/job/task/";
 const GRANTS: &str = "synod/job/grant/";
 const LICENCES: &str = "synod/job/licence/";

@@ -1,9 +1,10 @@
 //! Who asks, and whether he may: what every request passes before an API sees it.
 
 use crate::credentials::{Credentials, credentials};
+use std::net::IpAddr;
 use synod_door_etcd::Etcd;
 use synod_http::{Admission, Caller, Guard, Refusal, Request, only_reads};
-use synod_services::access::{Need, Who, admits};
+use synod_services::access::{Action, Need, Who, authorize_caller};
 use synod_services::login::{Login, WRONG_PASSWORD};
 use synod_services::{Error, Keyspace, audit};
 
@@ -19,44 +20,50 @@ pub fn guard(door: &Etcd, open_metrics: bool) -> OfUsers {
     OfUsers { keyspace: door.keyspace().clone(), login: door.login().clone(), open_metrics }
 }
 
+fn refusal(why: Error) -> Refusal {
+    Refusal(why.kind(), why.to_string())
+}
+
+/// Audits and refuses a wrong password or token, which never reaches the authorizer.
+fn unauthenticated(who: &Who, from: IpAddr, path: &str, why: Error) -> Refusal {
+    audit::refused(who, Some(from), path, b"", &format!("{:?}", why.kind()));
+    refusal(why)
+}
+
 impl Guard for OfUsers {
     fn admit(&self, request: &Request, need: Need, caller: &mut Caller) -> Admission {
         let users = self.keyspace.users();
         if !users.enabled || caller.who == Who::Member {
             return Admission::Yes;
         }
-        let path = request.uri().path().to_owned();
+        let path = request.uri().path();
         if self.open_metrics && path == "/metrics" && only_reads(request.method()) {
             return Admission::Yes;
         }
-        let from = caller.address.ip();
-        let refuse = move |who: &Who, path: &str, why: Error| {
-            let kind = why.kind();
-            audit::refused(who, Some(from), path, b"", &format!("{kind:?}"));
-            Refusal(kind, why.to_string())
-        };
+        let (from, action) = (caller.address.ip(), Action::Call(need));
         let who = match credentials(request.headers()) {
             Credentials::Token(token) => match self.login.who(&users, &token) {
                 Ok(who) => who,
                 Err(_) if need == Need::Nothing && !path.ends_with("AuthStatus") => Who::Nobody,
-                Err(why) => return Admission::No(refuse(&Who::Nobody, &path, why)),
+                Err(why) => return Admission::No(unauthenticated(&Who::Nobody, from, path, why)),
             },
             Credentials::Password(name, password) => {
-                let login = self.login.clone();
+                let (login, path) = (self.login.clone(), path.to_owned());
                 return Admission::Later(Box::pin(async move {
                     let who = Who::User(name.as_str().into());
-                    let found = match login.is_password(&name, password, from).await {
-                        Ok(true) => admits(&users, &who, need),
-                        Ok(false) => Err(WRONG_PASSWORD),
-                        Err(why) => Err(why),
-                    };
-                    found.map_err(|why| refuse(&who, &path, why)).map(|()| who)
+                    match login.is_password(&name, password, from).await {
+                        Ok(true) => authorize_caller(&users, &who, Some(from), Some(&path), action)
+                            .map_err(refusal)
+                            .map(|()| who),
+                        Ok(false) => Err(unauthenticated(&who, from, &path, WRONG_PASSWORD)),
+                        Err(why) => Err(unauthenticated(&who, from, &path, why)),
+                    }
                 }));
             }
             Credentials::None => Who::certified(caller.certificate.clone()),
         };
-        if let Err(why) = admits(&users, &who, need) {
-            return Admission::No(refuse(&who, &path, why));
+        if let Err(why) = authorize_caller(&users, &who, Some(from), Some(path), action) {
+            return Admission::No(refusal(why));
         }
         caller.who = who;
         Admission::Yes

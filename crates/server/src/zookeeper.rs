@@ -8,9 +8,9 @@ use synod_diagnose::ZooKeeper;
 use synod_door_zookeeper::{Limits, Server, Trouble};
 use synod_http::{Body, Caller, Front, Listen, Need, Request, only_reads, respond};
 use synod_mvcc::{AclEntry, perms};
-use synod_services::access::{Asker, admits, asked_by, from, who};
+use synod_services::access::{Asker, Method, asked_by, is_root};
 use synod_services::znode::Tree;
-use synod_services::{Keyspace, Kind, audit};
+use synod_services::{Keyspace, Kind};
 
 /// Of a node, the page shows so many children, and so many bytes of its data.
 const CHILDREN_MAX: usize = 500;
@@ -54,7 +54,8 @@ pub fn route(front: &mut Front, cell: &Keyspace) {
         let query = form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes());
         let path = query.filter(|(name, _)| name == "path").last();
         let path = path.map_or_else(|| "/".to_owned(), |(_, path)| path.into_owned());
-        asked_by(Asker::new(caller.who, Some(caller.address.ip())), page(cell.clone(), path))
+        let asker = Asker::new(caller.who, Some(caller.address.ip()));
+        asked_by(asker.calling(Method::Static("/synod/zookeeper")), page(cell.clone(), path))
     });
 }
 
@@ -69,7 +70,6 @@ async fn page(cell: Keyspace, path: String) -> Response<Body> {
         Ok(Some(found)) => respond(StatusCode::OK, "application/json", found.to_string()),
         Ok(None) => refuse(StatusCode::NOT_FOUND, format!("there is no node {path:?}")),
         Err(e) if e.kind() == Kind::PermissionDenied => {
-            audit::refused(&who(), from(), "/synod/zookeeper", path.as_bytes(), "PermissionDenied");
             refuse(StatusCode::FORBIDDEN, e.to_string())
         }
         Err(e) => refuse(StatusCode::SERVICE_UNAVAILABLE, e.to_string()),
@@ -86,8 +86,7 @@ async fn node(cell: &Keyspace, path: &str) -> synod_services::Result<Option<Valu
         "created_ms": stat.ctime, "changed_ms": stat.mtime, "bytes": stat.data_length,
         "children": stat.children, "owner": (stat.owner != 0).then(|| format!("{:x}", stat.owner)),
     });
-    let is_root = users.enabled && admits(&users, &who(), Need::Root).is_ok();
-    if is_root || node.acl.allows(&[], perms::READ) {
+    if is_root(&users) || node.acl.allows(&[], perms::READ) {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let data = node.data().unwrap_or_default();
         let names = tree.children(path.as_bytes(), CHILDREN_MAX, usize::MAX).await?;

@@ -5,16 +5,18 @@
 //! - Work that nobody is known to have asked for may do nothing ([`who`] is `Nobody`).
 //! - A write carries the revision of users at which it was allowed, and does nothing if its cell
 //!   has heard of a change since ([`Command::Checked`]); all have when the change is answered.
+//! - Every check ends in [`synod_coord::decide`]: by [`authorize`], which audits a refusal, or by
+//!   [`allows`], where the answer only selects what the caller is shown.
 //! - Only root may ask for one of Synod's secrets by its key, or compare or sort by its value.
 
-pub use synod_coord::{Need, Who};
+pub use synod_coord::{Action, Need, ResourcePolicy, Who};
 
 use crate::delegation::Delegation;
-use crate::{Error, Keyspace, Result, session};
+use crate::{Error, Keyspace, Result, audit, session};
 use bytes::Bytes;
 use std::net::IpAddr;
 use std::sync::Arc;
-use synod_coord::{covers_secret, governing, is_secret, session_key};
+use synod_coord::{Denial, covers_secret, decide, governing, is_secret, session_key};
 use synod_mvcc::{
     Command, CompareTarget, KeyRange, Op, RangeRequest, Right, SortTarget, TxnRequest, Users,
 };
@@ -27,14 +29,41 @@ pub struct Asker {
     pub who: Who,
     /// The address of a client.
     pub from: Option<IpAddr>,
+    /// The name of the call in the audit log. Without one, the API audits refusals itself.
+    method: Option<Method>,
     /// The call that works with keys in the user's place, if one does.
     pub(crate) delegation: Option<Arc<Delegation>>,
+}
+
+/// The name of a call. The most frequent calls have constant names, which need no allocation.
+#[derive(Clone)]
+pub enum Method {
+    /// A constant.
+    Static(&'static str),
+    /// A request's path.
+    Path(Arc<str>),
 }
 
 impl Asker {
     /// Whoever asks for himself.
     pub fn new(who: Who, from: Option<IpAddr>) -> Asker {
-        Asker { who, from, delegation: None }
+        Asker { who, from, method: None, delegation: None }
+    }
+
+    /// Has refusals audited under this name.
+    pub fn calling(self, method: Method) -> Asker {
+        Asker { method: Some(method), ..self }
+    }
+
+    pub(crate) fn delegating(&self, delegation: Arc<Delegation>) -> Asker {
+        Asker { delegation: Some(delegation), ..self.clone() }
+    }
+
+    fn method(&self) -> Option<&str> {
+        self.method.as_ref().map(|method| match method {
+            Method::Static(name) => *name,
+            Method::Path(path) => &**path,
+        })
     }
 }
 
@@ -50,7 +79,7 @@ pub fn asker() -> Asker {
 
 /// For whom the present task works.
 pub fn who() -> Who {
-    asker().who
+    with_asker(|asker| asker.who.clone())
 }
 
 /// From where that was asked.
@@ -91,21 +120,49 @@ where
     tokio::spawn(asked_by(Asker::new(Who::Member, None), work))
 }
 
-/// Whether somebody may ask for this at all, if access is checked.
-pub fn admits(users: &Users, who: &Who, need: Need) -> Result<()> {
-    let name = match (need, who) {
-        (Need::Nothing, _) | (_, Who::Member) => return Ok(()),
-        (_, Who::Nobody) => return Err(Error::Nobody),
-        (_, Who::User(name)) => name,
-    };
-    let range = |key: &'static str| KeyRange { key: key.into(), end: Default::default() };
-    let may = match need {
-        Need::Nothing => true,
-        Need::User => users.users.contains_key(&**name),
-        Need::Root => users.is_root(name),
-        Need::Api(key, right) => users.may(name, &range(key), right),
-    };
-    if may { Ok(()) } else { Err(Error::Denied) }
+fn with_asker<T>(look: impl Fn(&Asker) -> T) -> T {
+    ASKER.try_with(&look).unwrap_or_else(|_| look(&Asker::default()))
+}
+
+fn delegation() -> Option<Arc<Delegation>> {
+    with_asker(|asker| asker.delegation.clone())
+}
+
+/// Runs checks whose refusals do not refuse the request, and so are not audited.
+pub(crate) fn unaudited<T>(checks: impl FnOnce() -> T) -> T {
+    ASKER.sync_scope(Asker { method: None, ..asker() }, checks)
+}
+
+/// Refuses an action that `who` may not perform, and audits the refusal under `method`.
+pub fn authorize_caller(
+    users: &Users,
+    who: &Who,
+    from: Option<IpAddr>,
+    method: Option<&str>,
+    action: Action<'_>,
+) -> Result<()> {
+    let Err(denial) = decide(users, who, action, ResourcePolicy::Abstains) else { return Ok(()) };
+    let error = if denial == Denial::Anonymous { Error::Nobody } else { Error::Denied };
+    if let Some(method) = method {
+        let code = format!("{:?}", error.kind());
+        audit::denied(who, from, method, action.resource(), &code, Some(denial));
+    }
+    Err(error)
+}
+
+/// Calls [`authorize_caller`] for the present task's caller.
+pub fn authorize(users: &Users, action: Action<'_>) -> Result<()> {
+    with_asker(|asker| authorize_caller(users, &asker.who, asker.from, asker.method(), action))
+}
+
+/// Returns whether the present task's caller may perform an action. Audits nothing.
+pub fn allows(users: &Users, action: Action<'_>, policy: ResourcePolicy) -> bool {
+    with_asker(|asker| decide(users, &asker.who, action, policy).is_ok())
+}
+
+/// Returns whether users are on, and the present task's caller may do everything.
+pub fn is_root(users: &Users) -> bool {
+    users.enabled && allows(users, Action::Call(Need::Root), ResourcePolicy::Abstains)
 }
 
 impl Keyspace {
@@ -121,7 +178,7 @@ impl Keyspace {
         if !users.enabled || id == 0 {
             return Ok(());
         }
-        if let Some(delegation) = asker().delegation {
+        if let Some(delegation) = delegation() {
             return delegation.permit(users);
         }
         let lease = self.handle().published().lease(id)?;
@@ -129,10 +186,11 @@ impl Keyspace {
         if keys.contains(&session_key(id))
             && let Some(session) = session::known_here(self, id)?
         {
-            admits(users, &who(), Need::User)?;
             // One from before there were users is anybody's who knows of it.
-            let is_own = session.user.is_empty() || is_root_or(users, &session.user);
-            return if is_own { Ok(()) } else { Err(Error::Denied) };
+            return match &*session.user {
+                "" => authorize(users, Action::Call(Need::User)),
+                owner => authorize(users, Action::OwnedBy(owner)),
+            };
         }
         for key in keys {
             permit_in(users, &KeyRange { key, end: Default::default() }, right)?;
@@ -162,9 +220,8 @@ impl Keyspace {
     }
 
     pub(crate) fn permit_command(&self, users: &Users, command: &Command) -> Result<()> {
-        let Asker { who, delegation, .. } = asker();
         match command {
-            _ if let Some(delegation) = &delegation => delegation.permit(users)?,
+            _ if let Some(delegation) = delegation() => delegation.permit(users)?,
             Command::Put(put) => {
                 permit_put(users, &put.key, put.prev_kv)?;
                 self.permit_lease(put.lease, Right::Write)?;
@@ -178,25 +235,21 @@ impl Keyspace {
             Command::LeaseRenew { ids, .. } => {
                 ids.iter().try_for_each(|id| self.permit_lease(*id, Right::Write))?;
             }
-            Command::LeaseGrant { .. } => admits(users, &who, Need::User)?,
-            _ => admits(users, &who, Need::Root)?,
+            Command::LeaseGrant { .. } => authorize(users, Action::Call(Need::User))?,
+            _ => authorize(users, Action::Call(Need::Root))?,
         }
         Ok(())
     }
 }
 
 /// Refuses whoever may not use a range so.
-pub fn permit_in(users: &Users, range: &KeyRange, right: Right) -> Result<()> {
+fn permit_in(users: &Users, range: &KeyRange, right: Right) -> Result<()> {
     if !users.enabled {
         return Ok(());
     }
-    let Asker { who, delegation, .. } = asker();
-    match who {
-        _ if let Some(delegation) = &delegation => delegation.permit(users),
-        Who::Member => Ok(()),
-        Who::Nobody => Err(Error::Nobody),
-        Who::User(name) if users.may(&name, &governing(range), right) => Ok(()),
-        Who::User(_) => Err(Error::Denied),
+    match delegation() {
+        Some(delegation) => delegation.permit(users),
+        None => authorize(users, Action::Keys(&governing(range), right)),
     }
 }
 
@@ -213,7 +266,7 @@ pub fn permit_range(users: &Users, request: &RangeRequest) -> Result<()> {
 /// Returns whether the caller gets the values of secrets in this range. With users, that takes root
 /// and the exact key, so that no listing or dump includes them by accident.
 pub fn shows_secrets(users: &Users, range: &KeyRange) -> bool {
-    !users.enabled || names_secret(range) && permit_secrets(users).is_ok()
+    !users.enabled || names_secret(range) && is_root(users)
 }
 
 fn names_secret(range: &KeyRange) -> bool {
@@ -221,7 +274,7 @@ fn names_secret(range: &KeyRange) -> bool {
 }
 
 fn permit_secrets(users: &Users) -> Result<()> {
-    if users.enabled { admits(users, &who(), Need::Root) } else { Ok(()) }
+    authorize(users, Action::Call(Need::Root))
 }
 
 fn permit_put(users: &Users, key: &Bytes, reads: bool) -> Result<()> {
@@ -253,15 +306,6 @@ pub fn permit_txn(users: &Users, txn: &TxnRequest) -> Result<()> {
     Ok(())
 }
 
-/// Whether this is `root`, or the very user.
-pub fn is_root_or(users: &Users, name: &str) -> bool {
-    match who() {
-        Who::Member => true,
-        Who::Nobody => false,
-        Who::User(user) => *user == *name || users.is_root(&user),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -270,11 +314,10 @@ mod tests {
     fn nobody_and_strangers_are_refused() {
         let users = Users { enabled: true, ..Users::default() };
         let ann = Who::User("ann".into());
-        assert_eq!(admits(&users, &Who::Nobody, Need::User), Err(Error::Nobody));
-        assert_eq!(admits(&users, &ann, Need::User), Err(Error::Denied));
-        assert!(admits(&users, &Who::Member, Need::Root).is_ok());
-        // An empty name is one like others, and no user's; in a certificate it is nobody's.
-        assert_eq!(admits(&users, &Who::User("".into()), Need::User), Err(Error::Denied));
+        let admits =
+            |who: &Who| authorize_caller(&users, who, None, None, Action::Call(Need::User));
+        assert_eq!(admits(&Who::Nobody), Err(Error::Nobody));
+        assert_eq!(admits(&ann), Err(Error::Denied));
         assert_eq!(Who::certified(Some("".into())), Who::Nobody);
         assert_eq!(who(), Who::Nobody);
         let range = KeyRange { key: "k".into(), end: Default::default() };

@@ -5,13 +5,26 @@ use crate::access::{Who, from, who};
 use crate::{Error, Result};
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
-use synod_mvcc::{CellsChange, Command, Grant, Right, UsersChange};
+use synod_coord::{Denial, JOB_RECORDS};
+use synod_mvcc::{CellsChange, Command, Grant, Op, Right, UsersChange};
 use synod_net::Rate;
 
 static REFUSALS: Mutex<Rate> = Mutex::new(Rate::new());
 
 /// Tells of a request that was refused because of who asks. `code`: the refusal, as gRPC calls it.
 pub fn refused(who: &Who, address: Option<IpAddr>, method: &str, key: &[u8], code: &str) {
+    denied(who, address, method, key, code, None);
+}
+
+/// Logs a refusal, with the authorizer's reason if it has made the decision.
+pub(crate) fn denied(
+    who: &Who,
+    address: Option<IpAddr>,
+    method: &str,
+    key: &[u8],
+    code: &str,
+    denial: Option<Denial>,
+) {
     let left_out = REFUSALS.lock().unwrap_or_else(PoisonError::into_inner).tell();
     let Some(left_out) = left_out else { return };
     let key = key.escape_ascii().to_string();
@@ -23,6 +36,7 @@ pub fn refused(who: &Who, address: Option<IpAddr>, method: &str, key: &[u8], cod
         method,
         key = Some(&*key).filter(|key| !key.is_empty()),
         code,
+        error = denial.map(tracing::field::display),
         left_out = Some(left_out).filter(|count| *count > 0),
         "refused a request because of who asks"
     );
@@ -32,6 +46,32 @@ pub fn refused(who: &Who, address: Option<IpAddr>, method: &str, key: &[u8], cod
 pub(crate) fn logged_in(user: &str) {
     let address = from().map(tracing::field::display);
     tracing::info!(target: "synod::audit", event = "logged_in", user, address, "a user logged in");
+}
+
+/// Logs that the caller has begun to save a snapshot.
+pub fn snapshot() {
+    let (who, address) = (who(), from().map(tracing::field::display));
+    let user = who.user().map(|user| &**user);
+    tracing::info!(target: "synod::audit", event = "snapshot", user, address, "a snapshot was requested");
+}
+
+/// Returns the job records that an operation writes if its conditions hold, each with its method.
+pub(crate) fn job_writes(op: &Op) -> Vec<(&'static str, String)> {
+    let (method, key) = match op {
+        Op::Put(put) => ("JobWrite", &put.key),
+        Op::Delete(delete) => ("JobDelete", &delete.range.key),
+        Op::Txn(txn) => return txn.success.iter().flat_map(job_writes).collect(),
+        Op::Range(_) => return Vec::new(),
+    };
+    let name = key.strip_prefix(JOB_RECORDS.as_bytes());
+    name.map(|name| (method, name.escape_ascii().to_string())).into_iter().collect()
+}
+
+/// Logs that the caller has written a job's record. The record may hold secrets and is left out.
+pub(crate) fn job_written(method: &str, key: &str) {
+    let (who, address) = (who(), from().map(tracing::field::display));
+    let user = who.user().map(|user| &**user);
+    tracing::info!(target: "synod::audit", event = "job", user, address, method, key, "a job was changed");
 }
 
 /// What a command changes of who may do what, or takes part: the call, and what it names. Never a
@@ -111,6 +151,18 @@ pub(crate) fn changed<T, E: Clone + Into<Error>>(method: &str, key: &str, done: 
 mod tests {
     use super::*;
     use synod_mvcc::KeyRange;
+
+    #[test]
+    fn only_job_records_count_as_deployments() {
+        use synod_coord::txn::{change_if, delete, one, put};
+        let ops = vec![
+            put(format!("{JOB_RECORDS}web"), "secret", 0),
+            put("synod/job/task/web/0", "", 0),
+            delete(one(format!("{JOB_RECORDS}old"))),
+        ];
+        let found = job_writes(&Op::Txn(change_if(Vec::new(), ops)));
+        assert_eq!(found, [("JobWrite", "web".to_owned()), ("JobDelete", "old".to_owned())]);
+    }
 
     #[test]
     fn what_is_told_has_no_secret() {

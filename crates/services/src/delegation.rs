@@ -2,7 +2,7 @@
 //! user may not touch himself; so the call works with them in his place, as long as he has the
 //! rights that the call needs.
 
-use crate::access::{Asker, Who, asked_by, asker, at_once};
+use crate::access::{Action, Need, Who, asked_by, asker, at_once, authorize};
 use crate::{Error, Keyspace, Kind, Result, session};
 use std::future::pending;
 use std::sync::Arc;
@@ -28,17 +28,10 @@ pub struct Delegation {
 impl Delegation {
     /// Refuses it if the user has not, or no longer, the rights that it needs.
     pub(crate) fn permit(&self, users: &Users) -> Result<()> {
-        if !users.enabled {
-            return Ok(());
-        }
-        if !users.users.contains_key(&*self.user) {
-            return Err(Error::Denied);
-        }
-        let lacks = |(range, right): &&(KeyRange, Right)| !users.may(&self.user, range, *right);
-        match self.needs.iter().find(lacks) {
-            None => Ok(()),
-            Some((range, right)) => Err(self.lacks(range, *right)),
-        }
+        authorize(users, Action::Call(Need::User))?;
+        self.needs.iter().try_for_each(|(range, right)| {
+            authorize(users, Action::Keys(range, *right)).map_err(|_| self.lacks(range, *right))
+        })
     }
 
     fn lacks(&self, range: &KeyRange, right: Right) -> Error {
@@ -81,7 +74,7 @@ impl Keyspace {
         };
         let delegation = Arc::new(Delegation { user, needs });
         delegation.permit(&users)?;
-        let delegated = Asker { delegation: Some(delegation), ..asker.clone() };
+        let delegated = asker.delegating(delegation);
         let own = async {
             if session != 0 {
                 if session::known_here(self, session)?.is_none() {
@@ -127,12 +120,10 @@ impl Keyspace {
         let mut changes = self.changes();
         while changes.changed().await.is_ok() {
             let users = self.users();
-            let asker = asker();
-            let refused = match asker.who {
-                _ if let Some(delegation) = &asker.delegation => delegation.permit(&users).err(),
-                // It began when nobody had to say who asks.
-                Who::Nobody if users.enabled => Some(Error::Nobody),
-                _ => None,
+            let refused = match asker().delegation {
+                Some(delegation) => delegation.permit(&users).err(),
+                // It may have begun when nobody had to say who asks.
+                None => authorize(&users, Action::Call(Need::User)).err(),
             };
             if let Some(refused) = refused {
                 return refused;

@@ -2,7 +2,7 @@
 //! but all that wait at this member share one command; and who has time to wait
 //! does, so that there are few of them.
 
-use crate::access::spawn_own;
+use crate::access::{spawn_own, unaudited};
 use crate::error::STOPPED;
 use crate::{Error, Keyspace, Result, Stamp};
 use bytes::Bytes;
@@ -201,10 +201,11 @@ pub async fn list(cell: &Keyspace) -> Result<(Vec<i64>, Stamp)> {
     let at = cell.stamp(published.revision(), cell.handle().term());
     let mut ids = Vec::new();
     for id in published.leases()? {
-        match cell.permit_lease(id, Right::Read) {
+        match unaudited(|| cell.permit_lease(id, Right::Read)) {
             Ok(()) => ids.push(id),
             Err(_) if crate::session::known_here(cell, id)?.is_some() => {}
-            Err(refused) => return Err(refused),
+            // This one refuses the request, so it is audited.
+            Err(_) => cell.permit_lease(id, Right::Read)?,
         }
     }
     Ok((ids, at))

@@ -1,7 +1,8 @@
 //! The one way of a client's writes, which leaves alone what Synod keeps for itself. By a plain
 //! write anybody could take an office from its holder, or write past the caches of files.
 
-use crate::{Error, Keyspace, Result, Stamp};
+use crate::access::{Who, who};
+use crate::{Error, Keyspace, Result, Stamp, audit};
 use synod_coord::file::FILES;
 use synod_coord::{Keeper, Over, Sequencer, prefix_range, written_over};
 use synod_mvcc::{Command, Op, OpResult, Outcome, RangeRequest, TxnRequest, check_txn};
@@ -70,7 +71,16 @@ impl Keyspace {
     pub async fn write(&self, op: Op, shown: Credentials) -> Result<(Outcome, Stamp)> {
         let over = written_over(&op, shown.jobs).map_err(reserved)?;
         if over.is_nothing() {
-            return self.write_while_held(op, shown.fence).await;
+            // The scheduler rewrites records all the time, and is no user.
+            let is_audited = shown.jobs && who() != Who::Member;
+            let jobs = if is_audited { audit::job_writes(&op) } else { Vec::new() };
+            let done = self.write_while_held(op, shown.fence).await?;
+            if !matches!(&done.0, Outcome::Txn(result) if !result.succeeded) {
+                for (method, name) in &jobs {
+                    audit::job_written(method, name);
+                }
+            }
+            return Ok(done);
         }
         let txn = if_nothing_there(op, over);
         // One level deeper than what was checked.

@@ -6,7 +6,7 @@
 //! **Rights**: a path is read and written by whoever may do so with the key
 //! `synod/zookeeper/PATH`, which holds nothing.
 
-use crate::access::{Who, who};
+use crate::access::{Action, ResourcePolicy, allows};
 use crate::delegation::Needs;
 use crate::lease::{grant, patience, random_id, renew_together, revoke};
 use crate::{Error, Keyspace, Kind, Result, unix_ms};
@@ -74,11 +74,14 @@ fn roles_allow(cell: &Keyspace, need: impl FnOnce() -> (KeyRange, Right)) -> boo
         return true;
     }
     let (range, right) = need();
-    match who() {
-        Who::Member => true,
-        Who::Nobody => false,
-        Who::User(name) => users.may(&name, &range, right),
-    }
+    allows(&users, Action::Keys(&range, right), ResourcePolicy::Abstains)
+}
+
+/// Returns whether the caller may read a znode. Its ACL can only narrow what roles allow.
+pub fn may_read(cell: &Keyspace, path: &[u8], acl_allows: bool) -> bool {
+    let policy = if acl_allows { ResourcePolicy::Abstains } else { ResourcePolicy::Denies };
+    let (range, right) = to_use(path, Right::Read);
+    allows(&cell.users(), Action::Keys(&range, right), policy)
 }
 
 /// Returns whether the caller's current roles grant this right on a znode.

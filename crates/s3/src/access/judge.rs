@@ -10,6 +10,7 @@ use crate::history::find_version;
 use crate::keyspace::{self as keys, Head, Upload};
 use crate::router::Call;
 use crate::users::{Identity, Pin, Who};
+use synod_coord::{Denial, ResourcePolicy};
 
 /// Everything that the decision depends on, read beforehand.
 pub struct Judge<'a> {
@@ -66,24 +67,23 @@ impl<'a> Judge<'a> {
     /// Decides the wanted action.
     pub fn verdict(&self) -> Verdict {
         let Wanted { action, key, .. } = self.wanted;
-        if let Some(verdict) = self.by_denial_or_role(action, key) {
-            return verdict;
-        }
-        // Who may not list is not told what is missing.
-        if self.object.is_none() && ["GetObject", "GetObjectVersion"].contains(&action) {
-            let verdict = self.by_denial_or_role("ListBucket", "");
-            return verdict.unwrap_or_else(|| self.by_policy_or_acl("ListBucket", ""));
-        }
-        self.by_policy_or_acl(action, key)
+        self.decide(action, key, || {
+            // Who may not list is not told what is missing.
+            if self.object.is_none() && ["GetObject", "GetObjectVersion"].contains(&action) {
+                return self.decide("ListBucket", "", || self.by_policy_or_acl("ListBucket", ""));
+            }
+            self.by_policy_or_acl(action, key)
+        })
     }
 
     /// Decides whether a new object may get a property. The ACL of the object that it replaces
     /// has no say.
     pub fn of_property(&self, property: &Property) -> Verdict {
+        self.decide(property.action, self.wanted.key, || self.property_by_policy_or_acl(property))
+    }
+
+    fn property_by_policy_or_acl(&self, property: &Property) -> Verdict {
         let (action, key) = (property.action, self.wanted.key);
-        if let Some(verdict) = self.by_denial_or_role(action, key) {
-            return verdict;
-        }
         let demands = |one: &Statement| one.demands(&property.condition);
         let statement = self.permission(action, key, |_| true);
         match statement.or_else(|| self.permission("PutObject", key, demands)) {
@@ -105,13 +105,22 @@ impl<'a> Judge<'a> {
         ask(&Asked { caller, is_root, is_hypothetical: false, action, resource: &resource, facts })
     }
 
-    fn by_denial_or_role(&self, action: &str, key: &str) -> Option<Verdict> {
-        match self.ask(action, key, |asked| self.policy.denial(asked)) {
-            Some(Statement { name, .. }) => Some(refused(format!(
-                "the bucket's policy denies s3:{action} by its statement {name}"
-            ))),
-            None => self.role.as_ref().ok().map(allowed),
-        }
+    /// Combines the roles with the bucket's rules. `grants` looks for a rule that allows the action.
+    fn decide(&self, action: &str, key: &str, grants: impl FnOnce() -> Verdict) -> Verdict {
+        let denial = self.ask(action, key, |asked| self.policy.denial(asked));
+        let (policy, verdict) = match (denial, &self.role) {
+            (Some(Statement { name, .. }), _) => {
+                let why = format!("the bucket's policy denies s3:{action} by its statement {name}");
+                (ResourcePolicy::Denies, refused(why))
+            }
+            (None, Ok(role)) => (ResourcePolicy::Abstains, allowed(role)),
+            (None, Err(_)) => match grants() {
+                verdict if verdict.allowed => (ResourcePolicy::Allows, verdict),
+                verdict => (ResourcePolicy::Abstains, verdict),
+            },
+        };
+        let by_roles = if self.role.is_ok() { Ok(()) } else { Err(Denial::NoRight) };
+        Verdict { allowed: policy.combine(by_roles).is_ok(), ..verdict }
     }
 
     fn permission(
