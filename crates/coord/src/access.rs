@@ -1,5 +1,6 @@
 //! Who asks for something, what he needs for it before its keys are known, and of what kind a refusal is.
 
+use crate::UserId;
 use std::sync::Arc;
 use synod_mvcc::Right;
 
@@ -9,22 +10,17 @@ pub enum Who {
     /// Nobody is known.
     #[default]
     Nobody,
-    /// A user, by name.
-    User(Arc<str>),
+    /// A user.
+    User(UserId),
     /// A member of the cluster.
     Member,
 }
 
 impl Who {
-    /// Whoever has a certificate with this name. One without a name is nobody's.
-    pub fn certified(name: Option<Arc<str>>) -> Who {
-        name.filter(|name| !name.is_empty()).map_or(Who::Nobody, Who::User)
-    }
-
     /// The user's name, if it is one.
     pub fn user(&self) -> Option<&Arc<str>> {
         match self {
-            Who::User(name) => Some(name),
+            Who::User(id) => Some(id.name()),
             Who::Nobody | Who::Member => None,
         }
     }

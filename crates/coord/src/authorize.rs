@@ -47,6 +47,8 @@ pub enum Denial {
     Anonymous,
     /// The user does not exist, or has been deleted since authenticating.
     UnknownUser,
+    /// The caller's certificate is revoked.
+    Revoked,
     /// The action needs the role `root`.
     NotRoot,
     /// No role of the user has the right.
@@ -62,6 +64,7 @@ impl fmt::Display for Denial {
         f.write_str(match self {
             Denial::Anonymous => "the request names no user",
             Denial::UnknownUser => "the user does not exist, or was deleted",
+            Denial::Revoked => "the certificate is revoked",
             Denial::NotRoot => "the user lacks the role root",
             Denial::NoRight => "no role of the user has the right",
             Denial::NotOwner => "it belongs to another user",
@@ -93,12 +96,16 @@ pub fn decide(
 }
 
 fn by_roles(users: &Users, who: &Who, action: Action<'_>) -> Result<(), Denial> {
-    let name: &str = match (who, action) {
+    let id = match (who, action) {
         (Who::Member, _) | (_, Action::Call(Need::Nothing)) => return Ok(()),
         (Who::Nobody, _) => return Err(Denial::Anonymous),
-        (Who::User(name), _) => name,
+        (Who::User(id), _) => id,
     };
-    let user = users.users.get(name).ok_or(Denial::UnknownUser)?;
+    if id.is_revoked(users) {
+        return Err(Denial::Revoked);
+    }
+    let name: &str = id.name();
+    let user = users.users.get(name).filter(|_| id.exists(users)).ok_or(Denial::UnknownUser)?;
     let (allowed, denial) = match action {
         Action::Call(Need::Nothing | Need::User) => return Ok(()),
         Action::Call(Need::Root) => (false, Denial::NotRoot),

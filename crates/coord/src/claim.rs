@@ -112,9 +112,20 @@ pub struct SessionRecord {
     /// The user who opened it; empty if there were no users then.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub user: String,
+    /// That user's number at the time. Members of older versions do not write it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user_number: Option<u64>,
 }
 
 impl SessionRecord {
+    /// Returns whether the user who opened the session has been deleted since.
+    pub fn is_orphaned(&self, users: &synod_mvcc::Users) -> bool {
+        crate::Deletion::last(users, &self.user).is_some_and(|deletion| match self.user_number {
+            Some(number) => number <= deletion.number,
+            None => self.opened_ms <= deletion.at_ms,
+        })
+    }
+
     /// The guard's lease; 0 if there is none.
     pub fn guard(&self) -> i64 {
         i64::from_str_radix(&self.guard, 16).unwrap_or(0)

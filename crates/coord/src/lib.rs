@@ -42,6 +42,7 @@ mod clock;
 mod deadlock;
 mod elect;
 pub mod file;
+mod identity;
 mod listener;
 mod newest;
 mod phi;
@@ -66,6 +67,7 @@ pub use elect::{
     CANDIDATES, Candidate, CandidateRecord, Choice, best, candidate_key, candidates, choice,
     outranked, read_candidates, take_office, took_office,
 };
+pub use identity::{Certificate, Deletion, RECORDS_HEADER, REVOKED, UserId, is_record};
 pub use listener::{Hearing, Listener, Verdict};
 pub use newest::Newest;
 pub use phi::{PhiDetector, PhiOptions};

@@ -4,6 +4,7 @@ use crate::access::{Action, Who, authorize, from};
 use crate::etcd::Etcd;
 use crate::{convert, error};
 use bytes::Bytes;
+use synod_coord::{RECORDS_HEADER, is_record};
 use synod_etcd_proto::authpb::{Permission, permission};
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::auth_server::Auth;
@@ -152,9 +153,11 @@ macro_rules! changes {
 
             async fn role_list(
                 &self,
-                _: Request<pb::AuthRoleListRequest>,
+                request: Request<pb::AuthRoleListRequest>,
             ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
-                let roles = self.handle().published().users().roles.keys().cloned().collect();
+                let users = self.handle().published().users().clone();
+                let all = request.metadata().contains_key(RECORDS_HEADER);
+                let roles = users.roles.keys().filter(|role| all || !is_record(role)).cloned().collect();
                 Ok(Response::new(pb::AuthRoleListResponse { header: Some(self.header_now()), roles }))
             }
         }

@@ -14,7 +14,7 @@ use synod_http::{Counts, Listen};
 use synod_metrics::Page;
 use synod_net::Tls;
 use synod_services::Keyspace;
-use synod_services::access::{Asker, Who, asked_by, at_once};
+use synod_services::access::{Asker, Certificate, Who, asked_by, at_once};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -158,7 +158,10 @@ async fn serve(
         None => (synod_net::Stream::Plain(stream), synod_net::PeerCertificate::default()),
         Some(tls) => tls.accept(stream).await?,
     };
-    let asker = Asker::new(Who::certified(shown.name.clone()), Some(address.ip()));
+    let who = shown.serial().map_or(Who::Nobody, |serial| {
+        Certificate::new(shown.name.clone(), &serial, shown.issued_ms).holder(&server.cell.users())
+    });
+    let asker = Asker::new(who, Some(address.ip()));
     if !at_once(&asker, || rights::admit(&server.cell.users())) {
         server.troubles.note(address.ip(), Trouble::Unknown);
         return Ok(());

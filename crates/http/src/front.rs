@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Instant, SystemTime};
-use synod_coord::{Kind, Need, Who};
+use synod_coord::{Certificate, Kind, Need, Who};
 use synod_metrics::{Page, Source};
 
 /// A page that takes so long until its answer begins is logged, microseconds.
@@ -34,8 +34,8 @@ pub type Answer = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 pub struct Caller {
     /// Where the connection comes from.
     pub address: SocketAddr,
-    /// The name in the certificate that it showed, if it had to show one.
-    pub certificate: Option<Arc<str>>,
+    /// The certificate that it showed.
+    pub certificate: Option<Arc<Certificate>>,
     /// Nobody else can read what it says: it came by TLS.
     pub encrypted: bool,
     /// On whose behalf it asks, as the guard found.

@@ -15,7 +15,7 @@ use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_coord::Who;
+use synod_coord::{Certificate, Who};
 use synod_net::{HANDSHAKE, PeerCertificate, Stream, Tls};
 use tokio::io::{AsyncReadExt, DuplexStream};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
@@ -105,7 +105,7 @@ impl Inside {
 
     /// The same for a caller whom the guard has admitted: what is asked there has that caller's rights.
     pub fn connect_for(&self, caller: &Caller) -> DuplexStream {
-        self.open(Caller { certificate: caller.who.user().cloned(), ..caller.clone() })
+        self.open(Caller { certificate: None, ..caller.clone() })
     }
 
     fn open(&self, caller: Caller) -> DuplexStream {
@@ -346,8 +346,10 @@ async fn connection(stream: Stream, address: SocketAddr, open: Open, mut listene
     };
     let Some((metered, http2, shown)) = begun else { return };
     let Listener { front, streams, tls, serves, .. } = listener;
-    let (certificate, encrypted) = (shown.name.clone(), tls.is_some());
-    let caller = Caller { address, certificate, encrypted, who: Who::Nobody };
+    let certificate = shown
+        .serial()
+        .map(|serial| Arc::new(Certificate::new(shown.name.clone(), &serial, shown.issued_ms)));
+    let caller = Caller { address, certificate, encrypted: tls.is_some(), who: Who::Nobody };
     let service = service_fn(move |request| {
         let (front, caller) = (front.clone(), caller.clone());
         async move { Ok::<_, Infallible>(front.answer(serves, request, caller).await) }

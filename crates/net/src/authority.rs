@@ -3,7 +3,7 @@
 use crate::caller::CallerTls;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SerialNumber,
 };
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
@@ -127,6 +127,8 @@ impl Authority {
         if serves {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
+        let serial = crate::serial::generate(SystemTime::now())?;
+        params.serial_number = Some(SerialNumber::from_slice(&serial));
         params.use_authority_key_identifier_extension = true;
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let cert = params.signed_by(&key, &self.issuer).map_err(failed)?;

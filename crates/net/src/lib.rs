@@ -18,6 +18,7 @@ mod peer_certificate;
 mod pem;
 mod provider;
 mod rate;
+mod serial;
 mod signing;
 mod stream;
 mod tls;

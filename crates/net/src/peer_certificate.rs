@@ -27,6 +27,8 @@ pub(crate) enum NotAllowed {
 pub struct PeerCertificate {
     /// The common name of its own: a user's name, for etcd's clients.
     pub name: Option<Arc<str>>,
+    /// When its own was issued, or else became valid: Unix time, ms.
+    pub issued_ms: u64,
     serials: Vec<Serial>,
 }
 
@@ -42,10 +44,26 @@ impl PeerCertificate {
     /// Reads a chain, its own certificate first.
     pub(crate) fn read(chain: &[CertificateDer<'_>]) -> PeerCertificate {
         let own = chain.first().and_then(parsed);
+        let issued_ms = own.as_ref().map_or(0, |own| {
+            let valid_from = own.validity().not_before.timestamp().max(0) as u64 * 1_000;
+            crate::serial::issued_ms(own.raw_serial()).unwrap_or(valid_from)
+        });
         let name = own
             .and_then(|own| Some(own.subject().iter_common_name().next()?.as_str().ok()?.into()));
         let serials = chain.iter().filter_map(parsed).map(|c| serial(c.raw_serial()));
-        PeerCertificate { name, serials: serials.collect() }
+        PeerCertificate { name, issued_ms, serials: serials.collect() }
+    }
+
+    /// Reads the chain in a PEM file, without verifying it.
+    pub fn open(path: &Path) -> Result<PeerCertificate, String> {
+        let chain = crate::tls::certificates(&crate::pem::read(path)?);
+        Ok(PeerCertificate::read(&chain.map_err(|e| format!("{}: {e}", path.display()))?))
+    }
+
+    /// Returns its own serial number in lowercase hexadecimal without leading zeros, if it has
+    /// shown a certificate.
+    pub fn serial(&self) -> Option<String> {
+        self.serials.first().map(|serial| crate::serial::hex(serial))
     }
 
     /// Whether it showed nothing.

@@ -4,7 +4,7 @@ use crate::credentials::{Credentials, credentials};
 use std::net::IpAddr;
 use synod_door_etcd::Etcd;
 use synod_http::{Admission, Caller, Guard, Refusal, Request, only_reads};
-use synod_services::access::{Action, Need, Who, authorize_caller};
+use synod_services::access::{Action, Need, UserId, Who, authorize_caller};
 use synod_services::login::{Login, WRONG_PASSWORD};
 use synod_services::{Error, Keyspace, audit};
 
@@ -41,7 +41,13 @@ impl Guard for OfUsers {
             return Admission::Yes;
         }
         let (from, action) = (caller.address.ip(), Action::Call(need));
-        let who = match credentials(request.headers()) {
+        let certificate = caller.certificate.as_deref();
+        // No token or password makes up for a revoked certificate.
+        let shown = match certificate.is_some_and(|one| one.is_revoked(&users)) {
+            true => Credentials::None,
+            false => credentials(request.headers()),
+        };
+        let who = match shown {
             Credentials::Token(token) => match self.login.who(&users, &token) {
                 Ok(who) => who,
                 Err(_) if need == Need::Nothing && !path.ends_with("AuthStatus") => Who::Nobody,
@@ -50,7 +56,7 @@ impl Guard for OfUsers {
             Credentials::Password(name, password) => {
                 let (login, path) = (self.login.clone(), path.to_owned());
                 return Admission::Later(Box::pin(async move {
-                    let who = Who::User(name.as_str().into());
+                    let who = Who::User(UserId::current(&users, name.as_str().into()));
                     match login.is_password(&name, password, from).await {
                         Ok(true) => authorize_caller(&users, &who, Some(from), Some(&path), action)
                             .map_err(refusal)
@@ -60,7 +66,11 @@ impl Guard for OfUsers {
                     }
                 }));
             }
-            Credentials::None => Who::certified(caller.certificate.clone()),
+            Credentials::None => match certificate {
+                Some(certificate) => certificate.holder(&users),
+                // Nobody, unless the connection is the node's own on behalf of a user.
+                None => caller.who.clone(),
+            },
         };
         if let Err(why) = authorize_caller(&users, &who, Some(from), Some(path), action) {
             return Admission::No(refusal(why));

@@ -9,7 +9,7 @@
 //!   [`allows`], where the answer only selects what the caller is shown.
 //! - Only root may ask for one of Synod's secrets by its key, or compare or sort by its value.
 
-pub use synod_coord::{Action, Need, ResourcePolicy, Who};
+pub use synod_coord::{Action, Certificate, Need, ResourcePolicy, UserId, Who};
 
 use crate::delegation::Delegation;
 use crate::{Error, Keyspace, Result, audit, session};
@@ -189,6 +189,7 @@ impl Keyspace {
             // One from before there were users is anybody's who knows of it.
             return match &*session.user {
                 "" => authorize(users, Action::Call(Need::User)),
+                _ if session.is_orphaned(users) => authorize(users, Action::Call(Need::Root)),
                 owner => authorize(users, Action::OwnedBy(owner)),
             };
         }
@@ -318,7 +319,6 @@ mod tests {
             |who: &Who| authorize_caller(&users, who, None, None, Action::Call(Need::User));
         assert_eq!(admits(&Who::Nobody), Err(Error::Nobody));
         assert_eq!(admits(&ann), Err(Error::Denied));
-        assert_eq!(Who::certified(Some("".into())), Who::Nobody);
         assert_eq!(who(), Who::Nobody);
         let range = KeyRange { key: "k".into(), end: Default::default() };
         assert!(permit_in(&users, &range, Right::Read).is_err());

@@ -5,7 +5,7 @@ use crate::access::{Who, from, who};
 use crate::{Error, Result};
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
-use synod_coord::{Denial, JOB_RECORDS};
+use synod_coord::{Denial, JOB_RECORDS, REVOKED, is_record};
 use synod_mvcc::{CellsChange, Command, Grant, Op, Right, UsersChange};
 use synod_net::Rate;
 
@@ -99,6 +99,10 @@ fn change_of_users(change: &UsersChange) -> Option<(&'static str, String)> {
         UsersChange::SetPassword(name, _) => ("UserChangePassword", name.clone()),
         UsersChange::GrantRole(user, role) => ("UserGrantRole", two(user, role)),
         UsersChange::RevokeRole(user, role) => ("UserRevokeRole", two(user, role)),
+        UsersChange::AddRole(role) if is_record(role) => {
+            // The record of a deletion is followed by its `UserDelete`.
+            ("CertificateRevoke", role.strip_prefix(REVOKED)?.to_owned())
+        }
         UsersChange::AddRole(role) => ("RoleAdd", role.clone()),
         UsersChange::DeleteRole(role) => ("RoleDelete", role.clone()),
         UsersChange::Allow(role, Grant { range, read, write }) => {

@@ -68,7 +68,7 @@ impl Keyspace {
         let asker = asker();
         let user = match &asker.who {
             _ if asker.delegation.is_some() => return work.await,
-            Who::User(user) => user.clone(),
+            Who::User(id) => id.name().clone(),
             Who::Nobody => return Err(Error::Nobody),
             Who::Member => return work.await,
         };

@@ -109,6 +109,10 @@ async fn open_own(cell: &Keyspace, r: Open) -> Result<Opened> {
             Who::Member => MEMBER.into(),
             who => who.user().map(|name| &**name).unwrap_or_default().into(),
         },
+        user_number: match who() {
+            Who::User(id) => Some(id.number()),
+            Who::Nobody | Who::Member => None,
+        },
     };
     if guarded {
         let guard = grant(cell, guard, granted.ttl_s + r.lock_delay_s).await?;

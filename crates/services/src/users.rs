@@ -1,11 +1,11 @@
 //! Changes of users, roles and their rights.
 
-use crate::{Error, Keyspace, Result, Stamp};
+use crate::{Error, Keyspace, Result, Stamp, unix_ms};
 use bytes::Bytes;
 use std::time::Duration;
 use synod_cell::Work;
 use synod_coord::txn::{change_if, put};
-use synod_coord::{S3_BUCKETS, S3_USERS, prefix_range};
+use synod_coord::{Deletion, S3_BUCKETS, S3_USERS, prefix_range};
 use synod_host::{Handle, HostView};
 use synod_mvcc::{Command, Published, ROOT, UsersChange};
 
@@ -15,8 +15,10 @@ pub async fn change(cell: &Keyspace, change: UsersChange) -> Result<Stamp> {
     if is_first && let Some(old) = cell.handle().behind().await.iter().find(|m| m.is_old) {
         return Err(Error::Precondition(format!("nothing was changed: {old}")));
     }
-    if let UsersChange::AddUser(name, _) = &change {
-        void_earlier_grants(cell, name).await?;
+    match &change {
+        UsersChange::AddUser(name, _) => void_earlier_grants(cell, name).await?,
+        UsersChange::DeleteUser(name) => record_deletion(cell, name).await?,
+        _ => {}
     }
     let (_, at) = cell.agree(&Command::Users(change)).await?;
     let cells = cell.handle().published().cells().clone();
@@ -30,6 +32,16 @@ pub async fn change(cell: &Keyspace, change: UsersChange) -> Result<Stamp> {
             other.name
         ))),
     }
+}
+
+/// Records a deletion before it is made, so that no crash leaves a deleted user without a record.
+async fn record_deletion(cell: &Keyspace, name: &str) -> Result<()> {
+    cell.barrier().await?;
+    let users = cell.users();
+    let is_refused = users.enabled && name == ROOT;
+    let Some(user) = users.users.get(name).filter(|_| !is_refused) else { return Ok(()) };
+    let record = Deletion { number: user.number, at_ms: unix_ms() }.record(name);
+    cell.agree(&Command::Users(UsersChange::AddRole(record))).await.map(drop)
 }
 
 /// Records that the name is about to go to a new user, who must not inherit objects, ACL grants or

@@ -6,7 +6,7 @@ mod tokens;
 
 pub use jwt::Jwt;
 
-use crate::access::{Who, from};
+use crate::access::{UserId, Who, from};
 use crate::error::STOPPED;
 use crate::{Error, Kind, Result, audit, read};
 use attempts::{Attempts, Refused};
@@ -108,7 +108,11 @@ impl Login {
 
     /// Whose token this is, if it is a good one.
     pub fn who(&self, users: &Users, token: &str) -> Result<Who> {
-        self.0.tokens.read(users, token)
+        Ok(match self.0.tokens.read(users, token)? {
+            // A token is valid only for the user who has its name now.
+            Who::User(id) => Who::User(UserId::current(users, id.name().clone())),
+            other => other,
+        })
     }
 
     /// The hash that is kept of a password; an empty one has none. It runs on a thread for it, few

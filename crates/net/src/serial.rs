@@ -1,0 +1,49 @@
+//! Serial numbers of certificates.
+//!
+//! A certificate's validity starts an hour early because clocks differ, so it does not tell whether
+//! the certificate is older than the deletion of a user. Synod's serial numbers carry the exact time.
+
+use ring::rand::{SecureRandom, SystemRandom};
+use std::fmt::Write;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+/// Followed by eight bytes of Unix time in ms, and eight random bytes: RFC 5280 allows 20 in all.
+const MARK: &[u8] = b"SYND";
+const RANDOM_BYTES: usize = 8;
+
+/// Returns a new serial number for a certificate that is issued at `now`.
+pub(crate) fn generate(now: SystemTime) -> Result<Vec<u8>, String> {
+    let ms = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
+    let mut random = [0; RANDOM_BYTES];
+    SystemRandom::new().fill(&mut random).map_err(|_| "the system has no entropy")?;
+    Ok([MARK, &ms.to_be_bytes()[..], &random[..]].concat())
+}
+
+/// Returns the time of issue, if [`generate`] made this serial number.
+pub(crate) fn issued_ms(serial: &[u8]) -> Option<u64> {
+    let (ms, random) = serial.strip_prefix(MARK)?.split_first_chunk::<8>()?;
+    (random.len() == RANDOM_BYTES).then(|| u64::from_be_bytes(*ms))
+}
+
+/// Formats a serial number in lowercase hexadecimal without leading zeros.
+pub(crate) fn hex(serial: &[u8]) -> String {
+    let mut text = String::new();
+    for byte in serial {
+        let _ = write!(text, "{byte:02x}");
+    }
+    text.trim_start_matches('0').to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    #[test]
+    fn only_our_serial_numbers_carry_a_time() {
+        let serial = generate(UNIX_EPOCH + Duration::from_millis(1_234)).expect("entropy");
+        assert_eq!((serial.len(), issued_ms(&serial)), (20, Some(1_234)));
+        assert_eq!([issued_ms(&serial[..19]), issued_ms(&[7; 20])], [None, None]);
+        assert_eq!(hex(&[0x0a, 0x00, 0xff]), "a00ff");
+    }
+}
