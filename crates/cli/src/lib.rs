@@ -1,6 +1,7 @@
 //! The commands that ask a cluster, and those that look at files without one.
 
 mod bbolt;
+pub mod certificate;
 pub mod client;
 pub mod config;
 mod etcd_snapshot;

@@ -138,7 +138,7 @@ impl Authority {
     /// For a program that asks as this user, by the authority in this file.
     pub fn caller(file: &Path, user: &str) -> Result<CallerTls, String> {
         let (file, user) = (file.to_owned(), user.to_owned());
-        CallerTls::by(move || {
+        CallerTls::by(vec![file.clone()], move || {
             let authority = Authority::open(&file)?;
             let Pair { cert, key } = authority.certify(&user, Vec::new(), CALL)?;
             let own = Some((cert.as_bytes(), key.as_bytes()));

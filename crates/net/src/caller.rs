@@ -5,12 +5,13 @@ use crate::tls::{certificates, shake};
 use rustls::{CertificateError, ClientConfig};
 use std::fmt;
 use std::io;
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 use tokio::net::TcpStream;
 
-/// What is read again, and made anew, after so long: files are replaced, and certificates end.
+/// The configuration is rebuilt after so long even if no file has changed: certificates expire.
 const MADE_ANEW: Duration = Duration::from_secs(60);
 
 type Make = dyn Fn() -> Result<ClientConfig, String> + Send + Sync;
@@ -19,7 +20,26 @@ type Make = dyn Fn() -> Result<ClientConfig, String> + Send + Sync;
 #[derive(Clone)]
 pub struct CallerTls {
     make: Arc<Make>,
-    made: Arc<Mutex<(SystemTime, Arc<ClientConfig>)>>,
+    files: Arc<[PathBuf]>,
+    made: Arc<Mutex<Made>>,
+}
+
+/// A file's inode, size and time of change; `None` if it cannot be read.
+type Version = Option<(u64, u64, i64, i64)>;
+
+struct Made {
+    at: SystemTime,
+    /// The versions of the files just before they were read; empty if they must be read again.
+    versions: Vec<Version>,
+    config: Arc<ClientConfig>,
+}
+
+fn versions(files: &[PathBuf]) -> Vec<Version> {
+    let version = |file: &PathBuf| {
+        let found = std::fs::metadata(file).ok()?;
+        Some((found.ino(), found.size(), found.ctime(), found.ctime_nsec()))
+    };
+    files.iter().map(version).collect()
 }
 
 impl fmt::Debug for CallerTls {
@@ -33,7 +53,9 @@ impl CallerTls {
     /// certificate to show and the key to it. All in PEM. `Err` says which file is wrong, and how.
     pub fn open(ca: &Path, own: Option<(&Path, &Path)>) -> Result<CallerTls, String> {
         let (ca, own) = (ca.to_owned(), own.map(|(cert, key)| (cert.to_owned(), key.to_owned())));
-        CallerTls::by(move || {
+        let mut files = vec![ca.clone()];
+        files.extend(own.iter().flat_map(|(cert, key)| [cert.clone(), key.clone()]));
+        CallerTls::by(files, move || {
             let read = crate::pem::read;
             let pair = own.as_ref().map(|(cert, key)| Ok::<_, String>((read(cert)?, read(key)?)));
             let pair = pair.transpose()?;
@@ -47,26 +69,34 @@ impl CallerTls {
         })
     }
 
-    /// Makes it by this, now and again later.
+    /// Makes it by this, now and whenever one of the files has changed.
     pub(crate) fn by(
+        files: Vec<PathBuf>,
         make: impl Fn() -> Result<ClientConfig, String> + Send + Sync + 'static,
     ) -> Result<CallerTls, String> {
-        let first = (SystemTime::now(), Arc::new(make()?));
-        Ok(CallerTls { make: Arc::new(make), made: Arc::new(Mutex::new(first)) })
+        let versions = versions(&files);
+        let first = Made { at: SystemTime::now(), versions, config: Arc::new(make()?) };
+        let (files, made) = (files.into(), Arc::new(Mutex::new(first)));
+        Ok(CallerTls { make: Arc::new(make), files, made })
     }
 
     /// As it is to be now. What cannot be made anew stays as it was.
+    ///
+    /// The files are looked at before each handshake, because with TLS 1.3 a client learns that
+    /// its certificate is refused only after its side of the handshake has succeeded.
     fn config(&self) -> Arc<ClientConfig> {
         let mut made = self.made.lock().unwrap_or_else(PoisonError::into_inner);
+        let versions = versions(&self.files);
         // A clock that was set back says nothing of its age.
-        if made.0.elapsed().is_ok_and(|age| age < MADE_ANEW) {
-            return made.1.clone();
+        if made.versions == versions && made.at.elapsed().is_ok_and(|age| age < MADE_ANEW) {
+            return made.config.clone();
         }
-        made.0 = SystemTime::now();
+        made.at = SystemTime::now();
+        made.versions = versions;
         if let Ok(new) = (self.make)() {
-            made.1 = Arc::new(new);
+            made.config = Arc::new(new);
         }
-        made.1.clone()
+        made.config.clone()
     }
 
     /// Shakes hands with the host that was dialled, to speak this protocol (`h2`, `http/1.1`).
@@ -78,7 +108,11 @@ impl CallerTls {
     ) -> io::Result<Stream> {
         let mut config = (*self.config()).clone();
         config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
-        shake(Arc::new(config), host, stream).await.map_err(|e| in_words(&e))
+        shake(Arc::new(config), host, stream).await.map_err(|e| {
+            // A file system with coarse times can hide a change.
+            self.made.lock().unwrap_or_else(PoisonError::into_inner).versions.clear();
+            in_words(&e)
+        })
     }
 }
 

@@ -216,6 +216,17 @@ async fn whoever_speaks_in_the_plain_is_served_only_if_he_may_be() {
 }
 
 #[tokio::test]
+async fn a_caller_uses_a_replaced_cluster_file_at_once() {
+    let (old, new) = (Files::new(), Files::new());
+    let caller = Authority::caller(&old.at("cluster.pem"), "ann").expect("a caller");
+    let node = Tls::open(new.options()).expect("it fits");
+    std::fs::copy(new.at("cluster.pem"), old.at("next.pem")).expect("a copy");
+    std::fs::rename(old.at("next.pem"), old.at("cluster.pem")).expect("renamed");
+    let dial = async |stream| caller.connect("127.0.0.1", "h2", stream).await;
+    assert!(meet(&node, dial).await.1);
+}
+
+#[tokio::test]
 async fn nodes_move_from_one_authority_to_the_next() {
     let (old, new) = (Files::new(), Files::new());
     let read = |files: &Files| std::fs::read_to_string(files.at("cluster.pem")).expect("a file");

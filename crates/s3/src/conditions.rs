@@ -64,6 +64,11 @@ impl Conditions {
         Ok(self)
     }
 
+    /// Whether the outcome of a write tells the object's ETag.
+    pub fn compares_etag(&self) -> bool {
+        self.is.as_deref().is_some_and(|tag| tag.trim() != "*")
+    }
+
     /// Whether there is one that a write heeds.
     pub fn for_writes(&self) -> bool {
         self.is.is_some() || self.is_not.is_some() || self.size.is_some() || self.written.is_some()

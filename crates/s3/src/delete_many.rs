@@ -61,7 +61,7 @@ pub async fn objects(call: &Call, body: Incoming, checked: Checked) -> Outcome<R
     let (mut may, mut refusals) = (Vec::with_capacity(names.len()), Vec::new());
     let mut pins = Vec::new();
     for (at, name) in names.iter().enumerate() {
-        match permit(call, &access, name, passes).await {
+        match permit(call, &access, &asked[at], passes).await {
             Ok(pin) => {
                 may.push(at);
                 pins.extend(pin);
@@ -100,9 +100,13 @@ pub async fn objects(call: &Call, body: Incoming, checked: Checked) -> Outcome<R
 async fn permit(
     call: &Call,
     access: &Access,
-    &(key, version): &Named<'_>,
+    asked: &Asked<'_>,
     passes: bool,
 ) -> Outcome<Option<Pin>> {
+    let (key, version) = asked.0;
+    if asked.1.compares_etag() {
+        access.need(call, Wanted::read(key, version)).await?;
+    }
     let action = if version.is_some() { "DeleteObjectVersion" } else { "DeleteObject" };
     if passes && version.is_some() {
         access.need(call, Wanted { action: BYPASS, key, version }).await?;

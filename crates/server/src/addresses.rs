@@ -140,7 +140,7 @@ pub fn tell(settings: &Settings, listening: &[Listen], are_users: bool) {
     for listen in listening {
         let whom = match listen.serves {
             Serves::All => Whom::at(listen, are_users),
-            Serves::Only(_) => Whom::Everybody,
+            Serves::Only(_) => Whom::at(listen, false),
         };
         told(listen.setting, &listen.address.to_string(), whom.words());
     }
@@ -151,7 +151,13 @@ pub fn tell(settings: &Settings, listening: &[Listen], are_users: bool) {
     let whom = if is_peer_open(settings) { Whom::Everybody.words() } else { "members" };
     told(PEERS, &settings.listen_peer_urls, whom);
     if !settings.listen_s3_urls.is_empty() {
-        told(OBJECTS, &settings.listen_s3_urls, "who has a key pair");
+        let is_certified = settings.demands_certificates()
+            && urls(&settings.listen_s3_urls).iter().all(|url| url.starts_with("https://"));
+        let whom = match is_certified {
+            true => "who has a certificate and a key pair",
+            false => "who has a key pair",
+        };
+        told(OBJECTS, &settings.listen_s3_urls, whom);
     }
 }
 
@@ -219,6 +225,12 @@ impl Settings {
     /// The files by which programs of this machine reach it.
     pub fn socket_files(&self) -> Vec<PathBuf> {
         urls(&self.listen_client_urls).iter().filter_map(|url| socket_file(url)).collect()
+    }
+
+    /// Whether every `https://` address for clients refuses those who show no certificate.
+    fn demands_certificates(&self) -> bool {
+        let ca = &self.trusted_ca_file;
+        !ca.as_os_str().is_empty() && *ca != self.cluster_file && !self.allow_plain
     }
 
     /// The same for objects.

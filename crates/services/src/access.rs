@@ -220,7 +220,29 @@ impl Keyspace {
         Ok(Command::Checked { revision: users.revision, command }.encode())
     }
 
+    /// At its own addresses a cell takes any key. Storing one outside the cell's prefix needs WRITE
+    /// on the whole prefix, or every user could fill the cell's quota.
+    fn permit_cell(&self, users: &Users, command: &Command) -> Result<()> {
+        if self.has_users() {
+            return Ok(());
+        }
+        let published = self.first().published();
+        // A cell that has left the directory takes no writes.
+        let Some(cell) = published.cells().get(self.handle().cell()) else { return Ok(()) };
+        let is_outside = match command {
+            Command::Put(put) => !put.key.starts_with(&cell.prefix),
+            Command::Txn(txn) => puts_outside(txn, &cell.prefix),
+            _ => false,
+        };
+        if is_outside {
+            authorize(users, Action::Keys(&cell.range(), Right::Write))
+        } else {
+            Ok(())
+        }
+    }
+
     pub(crate) fn permit_command(&self, users: &Users, command: &Command) -> Result<()> {
+        self.permit_cell(users, command)?;
         match command {
             _ if let Some(delegation) = delegation() => delegation.permit(users)?,
             Command::Put(put) => {
@@ -241,6 +263,14 @@ impl Keyspace {
         }
         Ok(())
     }
+}
+
+fn puts_outside(txn: &TxnRequest, prefix: &[u8]) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|op| match op {
+        Op::Put(put) => !put.key.starts_with(prefix),
+        Op::Txn(inner) => puts_outside(inner, prefix),
+        Op::Range(_) | Op::Delete(_) => false,
+    })
 }
 
 /// Refuses whoever may not use a range so.

@@ -147,6 +147,11 @@ impl Keyspace {
         self.0.first.published().users().clone()
     }
 
+    /// This node's member of the first cell.
+    pub(crate) fn first(&self) -> &Handle {
+        &self.0.first
+    }
+
     /// Whether this cell's own state has the users.
     pub(crate) fn has_users(&self) -> bool {
         self.0.handle.cell() == FIRST_CELL

@@ -39,11 +39,11 @@ use std::process::ExitCode;
 use synod_agent::{access, note};
 use synod_bench::BenchArgs;
 use synod_cli::{
-    client, config, hadoop, job, journal, manual, mapreduce, object, series, sim, snapshot,
-    takeover, up,
+    certificate, client, config, hadoop, job, journal, manual, mapreduce, object, series, sim,
+    snapshot, takeover, up,
 };
 use synod_server::settings::{self, ServerArgs};
-use synod_server::{CertificateArgs, ClusterFileArgs, ProxyArgs, WorkerArgs, notify};
+use synod_server::{ClusterFileArgs, ProxyArgs, WorkerArgs, notify};
 
 /// Coordination of distributed systems in one binary.
 #[derive(Parser)]
@@ -70,7 +70,7 @@ enum Command {
     /// Make the file by which a new cluster is secure: all its nodes get a copy
     ClusterFile(ClusterFileArgs),
     /// Make a certificate with which a user asks a cluster that has such a file
-    Certificate(CertificateArgs),
+    Certificate(certificate::CertificateCommand),
     /// Check a prometheus.yml without a server
     Config(config::ConfigArgs),
     /// Keep a program up on the cluster, or update it without losing a request

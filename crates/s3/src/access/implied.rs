@@ -58,8 +58,7 @@ pub async fn check(access: &Access, call: &Call, wanted: Wanted<'_>) -> Outcome<
     let compares = changes && call.header("if-match").is_some_and(|tag| tag.trim() != "*");
     if compares || action.ends_with("Attributes") {
         let version = wanted.version.filter(|_| action != "PutObject");
-        let action = if version.is_some() { "GetObjectVersion" } else { "GetObject" };
-        access.need(call, Wanted { action, key: wanted.key, version }).await?;
+        access.need(call, Wanted::read(wanted.key, version)).await?;
     }
     if matches!(action, "DeleteObjectVersion" | "PutObjectRetention") && lock::passes(call)? {
         access.need(call, Wanted { action: actions::BYPASS, ..wanted }).await?;

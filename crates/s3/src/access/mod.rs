@@ -105,6 +105,14 @@ pub struct Wanted<'a> {
     pub version: Option<&'a str>,
 }
 
+impl<'a> Wanted<'a> {
+    /// Reading an object, or one version of it.
+    pub fn read(key: &'a str, version: Option<&'a str>) -> Wanted<'a> {
+        let action = if version.is_some() { "GetObjectVersion" } else { "GetObject" };
+        Wanted { action, key, version }
+    }
+}
+
 /// A bucket's rules, ready to judge by.
 pub struct Access {
     bucket: String,
@@ -205,6 +213,12 @@ fn wanted(call: &Call) -> Option<Wanted<'_>> {
     Some(Wanted { action, key, version })
 }
 
+/// Whether a request is one of Synod's own that show an object's size, ETag or copies.
+fn describes_object(call: &Call) -> bool {
+    let named = operation_in(&call.head.method, &call.query);
+    !call.key.is_empty() && matches!(named, "synod-explain" | "synod-holders")
+}
+
 /// Lets a request go on if its sender may make it: it can then change the bucket as far as he may.
 pub async fn admit(mut call: Call) -> Outcome<Call> {
     if call.bucket.is_empty() {
@@ -229,7 +243,13 @@ pub async fn admit(mut call: Call) -> Outcome<Call> {
         }
         // There each object is judged by itself.
         None if many => {}
-        None => drop(call.who.permit(&call.hub, &call.bucket, !reads)?),
+        None => {
+            call.who.permit(&call.hub, &call.bucket, !reads)?;
+            // Root is exempt, in order to find out why a policy denies something.
+            if describes_object(&call) && !call.who.is_root(&call.hub) {
+                access.need(&call, Wanted::read(&call.key, call.version())).await?;
+            }
+        }
     }
     let revision = (!reads).then_some(access.revision);
     call.hub = call.who.limit_pinned(call.hub, &call.bucket, revision, pins);

@@ -278,3 +278,30 @@ async fn a_bucket_is_made_with_its_rules_and_tags() {
         .await;
     assert_eq!(nodes.bare("PUT", "/new/x", &[], b"").await.0, 403);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_denied_object_is_neither_described_nor_compared() {
+    let (mut nodes, ann) = with_ann().await;
+    let both = Rights { number: 5, read: true, write: true, ..Rights::default() };
+    nodes.keys.allow("ann", "b", Some(both));
+    for path in ["/b/open", "/b/hidden"] {
+        nodes.put(path, b"data").await;
+    }
+    let policy = r#"{"Version":"2012-10-17","Statement":[{"Effect":"Deny","Principal":"*",
+        "Action":["s3:GetObject"],"Resource":["arn:aws:s3:::b/hidden"]}]}"#;
+    nodes.all_tell(&[("PUT", "/b?policy=", policy, 204, "")]).await;
+    nodes.all_tell(&[("GET", "/b/hidden?synod-explain=", "", 200, "")]).await;
+    nodes.access = ann;
+    let delete =
+        |key: &str| format!("<Delete><Object><Key>{key}</Key><ETag>0123</ETag></Object></Delete>");
+    let (hidden, open) = (delete("hidden"), delete("open"));
+    nodes
+        .all_tell(&[
+            ("GET", "/b/open?synod-holders=", "", 200, ""),
+            ("GET", "/b/hidden?synod-holders=", "", 403, "AccessDenied"),
+            ("GET", "/b/hidden?synod-explain=", "", 403, "AccessDenied"),
+            ("POST", "/b?delete=", hidden.as_str(), 200, "AccessDenied"),
+            ("POST", "/b?delete=", open.as_str(), 200, "PreconditionFailed"),
+        ])
+        .await;
+}
