@@ -6,6 +6,7 @@ mod etcdctl;
 mod first_words;
 mod logs;
 mod manual;
+mod matrix;
 mod moves;
 mod mutations;
 mod object_keys;

@@ -16,8 +16,11 @@ use synod_testkit::scaled;
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Who asks, and what he shows: `stranger` has root's name, by another authority; `ann` is a user and
-/// may nothing; `app` may all that needs a right, and is not root.
-const CALLERS: [&str; 5] = ["nobody", "stranger", "ann", "app", "root"];
+/// may nothing; `app` may all that needs a right, and is not root; `reader` has the same keys with READ
+/// alone. `removed` and `recreated` show the certificates of deleted users, and a new user `recreated`
+/// has the role of `app`.
+const CALLERS: [&str; 8] =
+    ["nobody", "stranger", "ann", "removed", "recreated", "reader", "app", "root"];
 
 /// What `app` may.
 const RIGHTS: [&str; 2] = ["synod/api/", "synod/job/"];
@@ -178,6 +181,12 @@ fn everything() -> Vec<Asked> {
 /// Who was let in to what: for each set of callers, the paths.
 fn table(of: &Processes, address: &str, asked: &[Asked]) -> String {
     let answers = CALLERS.map(|caller| (caller, ask(of, address, caller, asked)));
+    let of_caller = |name: &str| answers.iter().find(|(caller, _)| *caller == name)?.1.as_ref();
+    // Where a certificate is optional, that of a deleted user is worth as much as none.
+    if let Some(anonymous) = of_caller("nobody") {
+        assert_eq!(of_caller("removed"), Some(anonymous), "{address}");
+    }
+    assert_eq!(of_caller("recreated"), of_caller("removed"), "{address}");
     let mut shut = Vec::new();
     let mut by_callers: BTreeMap<Vec<&str>, Vec<String>> = BTreeMap::new();
     for (caller, let_in) in &answers {
@@ -240,7 +249,7 @@ fn certify(all: &Processes) {
         std::fs::rename(from, to).expect("renamed");
     }
     all.done(&["cluster-file", "cluster.pem"]);
-    for user in ["ann", "app", "root"] {
+    for user in CALLERS.into_iter().skip(2) {
         all.done(&["certificate", user, "--cluster-file", "cluster.pem", "--hosts", "127.0.0.1"]);
     }
 }
@@ -278,11 +287,27 @@ fn make_users(all: &Processes, way: &str, url: &str) {
     // With a cluster file, root is there.
     let root = ["user add root --no-password", "user grant-role root root"];
     let root = root.iter().filter(|_| way != "cluster file").map(|step| (*step).to_owned());
-    let users = ["ann", "app"].map(|user| format!("user add {user} --no-password"));
-    let rights = RIGHTS.map(|keys| format!("role grant-permission app readwrite {keys} --prefix"));
-    let steps = root.chain(users).chain(["role add app".into()]).chain(rights);
-    let last = (way != "cluster file").then(|| "auth enable".to_owned());
-    for step in steps.chain(["user grant-role app app".into()]).chain(last) {
+    let users = ["ann", "app", "reader", "removed", "recreated"];
+    let users = users.map(|user| format!("user add {user} --no-password"));
+    let mut steps: Vec<String> = root.chain(users).collect();
+    for (role, right) in [("app", "readwrite"), ("reader", "read")] {
+        steps.push(format!("role add {role}"));
+        steps.extend(
+            RIGHTS.map(|keys| format!("role grant-permission {role} {right} {keys} --prefix")),
+        );
+        steps.push(format!("user grant-role {role} {role}"));
+    }
+    steps.extend(
+        [
+            "user delete removed",
+            "user delete recreated",
+            "user add recreated --no-password",
+            "user grant-role recreated app",
+        ]
+        .map(String::from),
+    );
+    steps.extend((way != "cluster file").then(|| "auth enable".to_owned()));
+    for step in steps {
         let (ok, _, err) = run(&step.split(' ').collect::<Vec<_>>());
         assert!(ok, "{step}: {err}");
     }

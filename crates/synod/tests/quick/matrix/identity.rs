@@ -1,0 +1,76 @@
+//! What ends when a user is deleted or a certificate is revoked.
+
+use super::base64;
+use super::node::Node;
+use serde_json::{Value, json};
+use std::process::{Command, Stdio};
+use synod_testkit::{Process, wait_until};
+
+/// Starts a watch whose responses go to the file `watch`.
+fn watch(node: &Node, caller: &str) -> Process {
+    let request = json!({"create_request": {"key": base64("team/key")}}).to_string();
+    let process = Process::spawn(
+        Command::new("curl")
+            .args(node.tls(caller))
+            .args(["-sN", "-d", &request, &format!("{}/v3/watch", node.url)])
+            .stdin(Stdio::null())
+            .stdout(std::fs::File::create(node.path("watch")).expect("a file")),
+    );
+    wait_until("the watch is created", || node.read("watch").contains("created"));
+    assert!(!node.read("watch").contains("permission denied"));
+    process
+}
+
+fn can_read(node: &Node, caller: &str) -> bool {
+    !node.call(caller, "/v3/kv/range", &json!({"key": base64("team/key")})).is_refused()
+}
+
+#[test]
+fn a_new_user_inherits_nothing_from_a_deleted_namesake() {
+    let node = Node::start();
+    let opened = node.call("recreated", "/synod/v1/session/open", &json!({"ttl_s": 600})).json();
+    let session = json!({"session": opened["session"]});
+    let _watch = watch(&node, "recreated");
+    node.delete_users();
+    wait_until("the watch ends", || node.read("watch").contains("permission denied"));
+    assert!(!can_read(&node, "recreated"));
+
+    node.admin("certificate recreated");
+    assert!(can_read(&node, "recreated"));
+    let answer = node.call("recreated", "/synod/v1/session/close", &session);
+    assert!(answer.is_refused(), "{answer:?}");
+    assert_eq!(node.call("root", "/synod/v1/session/close", &session).status, 200);
+    assert!(!node.admin("role list").contains("synod:"));
+}
+
+#[test]
+fn a_revocation_ends_open_connections_of_that_certificate() {
+    let node = Node::start();
+    let (_watch, mut zookeeper) = (watch(&node, "owner"), node.connect("owner"));
+    let parse = |line: String| serde_json::from_str::<Value>(&line).expect("JSON");
+    let revoked = parse(node.admin("certificate revoke owner.pem --output json"));
+    assert!(!can_read(&node, "owner"));
+    assert!(zookeeper.is_closed());
+    wait_until("the watch ends", || node.read("watch").contains("permission denied"));
+
+    let serial = revoked["serial"].as_str().expect("a serial number");
+    node.admin(&format!("certificate revoke --serial {}", serial.to_uppercase()));
+    assert_eq!(parse(node.admin("certificate revoke --list --output json")), revoked);
+    node.admin("certificate owner");
+    assert!(can_read(&node, "owner"));
+    for words in ["CertificateRevoke", "the certificate is revoked"] {
+        wait_until(words, || node.read("log").contains(words));
+    }
+}
+
+#[test]
+fn a_refusal_is_audited_once_and_so_is_a_snapshot() {
+    let node = Node::start();
+    assert!(!can_read(&node, "other"));
+    node.admin("snapshot save saved.db");
+    wait_until("the snapshot is audited", || node.read("log").contains("event=\"snapshot\""));
+    let log = node.read("log");
+    let parts = ["synod::audit", "\"refused\"", "\"other\"", "team/key"];
+    let entries = log.lines().filter(|line| parts.iter().all(|part| line.contains(part)));
+    assert_eq!(entries.count(), 1);
+}
