@@ -36,11 +36,13 @@
 
 mod access;
 mod acquire;
+mod authorize;
 mod claim;
 mod clock;
 mod deadlock;
 mod elect;
 pub mod file;
+mod identity;
 mod listener;
 mod newest;
 mod phi;
@@ -57,6 +59,7 @@ pub mod txn;
 
 pub use access::{Kind, Need, Who};
 pub use acquire::{Acquisition, Step, Way};
+pub use authorize::{Action, Denial, ResourcePolicy, decide};
 pub use claim::{Claim, SessionRecord};
 pub use clock::{DRIFT_MAX_PERCENT, SessionClock, SessionState};
 pub use deadlock::{Wait, circle};
@@ -64,6 +67,7 @@ pub use elect::{
     CANDIDATES, Candidate, CandidateRecord, Choice, best, candidate_key, candidates, choice,
     outranked, read_candidates, take_office, took_office,
 };
+pub use identity::{Certificate, Deletion, RECORDS_HEADER, REVOKED, UserId, is_record};
 pub use listener::{Hearing, Listener, Verdict};
 pub use newest::Newest;
 pub use phi::{PhiDetector, PhiOptions};
@@ -88,8 +92,9 @@ pub use service::{
     handover_key, instance_key, office, report_key, silence_key,
 };
 pub use steps::{
-    ASKS, Entered, HELD, JOB_OFFICE, JOBS, JOBS_HEADER, Place, SESSIONS, ask_id, claim_key, enter,
-    entered, fence, fenced, leave, mark_held, read_ask_id, resign, resume, session_key, withdraw,
+    ASKS, Entered, HELD, JOB_OFFICE, JOB_RECORDS, JOBS, JOBS_HEADER, Place, SESSIONS, ask_id,
+    claim_key, enter, entered, fence, fenced, leave, mark_held, read_ask_id, resign, resume,
+    session_key, withdraw,
 };
 
 use bytes::Bytes;

@@ -1,9 +1,10 @@
 //! Users, roles and tokens, as etcd's clients manage them.
 
-use crate::access::{Who, from, is_root_or, who};
+use crate::access::{Action, Who, authorize, from};
 use crate::etcd::Etcd;
 use crate::{convert, error};
 use bytes::Bytes;
+use synod_coord::{RECORDS_HEADER, is_record};
 use synod_etcd_proto::authpb::{Permission, permission};
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::auth_server::Auth;
@@ -116,9 +117,7 @@ macro_rules! changes {
             ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
                 let name = request.into_inner().name;
                 let users = self.handle().published().users().clone();
-                if users.enabled && !is_root_or(&users, &name) {
-                    return Err(error::permission_denied());
-                }
+                authorize(&users, Action::OwnedBy(&name)).map_err(error::of)?;
                 let user = users.users.get(&name).ok_or_else(error::no_user)?;
                 let (header, roles) = (Some(self.header_now()), user.roles.iter().cloned().collect());
                 Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
@@ -138,13 +137,7 @@ macro_rules! changes {
             ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
                 let role = request.into_inner().role;
                 let users = self.handle().published().users().clone();
-                let own = match who() {
-                    Who::User(name) => users.users.get(&*name).is_some_and(|u| u.roles.contains(&role)),
-                    _ => false,
-                };
-                if users.enabled && !own && !is_root_or(&users, ROOT) {
-                    return Err(error::permission_denied());
-                }
+                authorize(&users, Action::ReadRole(&role)).map_err(error::of)?;
                 let all = Grant {
                     range: KeyRange { key: Bytes::new(), end: Bytes::from_static(&[0]) },
                     read: true,
@@ -160,9 +153,11 @@ macro_rules! changes {
 
             async fn role_list(
                 &self,
-                _: Request<pb::AuthRoleListRequest>,
+                request: Request<pb::AuthRoleListRequest>,
             ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
-                let roles = self.handle().published().users().roles.keys().cloned().collect();
+                let users = self.handle().published().users().clone();
+                let all = request.metadata().contains_key(RECORDS_HEADER);
+                let roles = users.roles.keys().filter(|role| all || !is_record(role)).cloned().collect();
                 Ok(Response::new(pb::AuthRoleListResponse { header: Some(self.header_now()), roles }))
             }
         }

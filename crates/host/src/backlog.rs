@@ -8,18 +8,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use synod_base::NodeId;
 use synod_consensus::{Entries, committed_entries};
+use synod_disk::{Class, Space};
 use synod_wal::{Journal, JournalError, ReadPlan, SegmentIndex};
 
 /// Most bytes of journal that are kept for other members.
 const KEPT_BYTES_MAX: u64 = 4 << 30;
-/// Free space that a backlog never touches. It takes at most half of the rest.
-const FREE_BYTES_MIN: u64 = 256 << 20;
 /// Most segments deleted between two appends, which wait meanwhile.
 const DROPPED_AT_ONCE: u64 = 4;
 
-/// How many bytes may be kept, with `kept` of them on a disk that has `free` left.
-fn budget(kept: u64, free: u64) -> u64 {
-    (kept.saturating_add(free).saturating_sub(FREE_BYTES_MIN) / 2).min(KEPT_BYTES_MAX)
+/// Returns how many bytes may be kept, if `kept` bytes are: half of what bulk writers could use
+/// without the backlog.
+fn budget(kept: u64, space: Space) -> u64 {
+    let without_backlog = Space { free: space.free.saturating_add(kept), ..space };
+    (without_backlog.available(Class::Bulk) / 2).min(KEPT_BYTES_MAX)
 }
 
 /// Owned by the journal's thread.
@@ -42,8 +43,9 @@ impl Backlog {
         if extra == 0 {
             return Ok(());
         }
-        let free = crate::machine::disk(&self.dir).map_or(0, |(_, free)| free);
-        let first = self.index.trim(budget(extra * self.segment_bytes, free) / self.segment_bytes);
+        let bytes =
+            Space::of(&self.dir).map_or(0, |space| budget(extra * self.segment_bytes, space));
+        let first = self.index.trim(bytes / self.segment_bytes);
         let oldest = journal.segments()[0];
         if first > oldest {
             journal.drop_before(first.min(oldest + DROPPED_AT_ONCE))?;
@@ -97,10 +99,13 @@ mod tests {
 
     #[test]
     fn the_backlog_gives_way_when_the_disk_is_short() {
-        assert_eq!(budget(0, 1 << 40), KEPT_BYTES_MAX);
-        assert_eq!(budget(0, FREE_BYTES_MIN + 200), 100);
-        assert_eq!(budget(100, FREE_BYTES_MIN + 100), 100, "using it does not shrink it");
-        assert_eq!(budget(100, FREE_BYTES_MIN), 50, "other writers do");
+        let total = 1 << 40;
+        let floor = synod_disk::reserve(total) / 4 * 5;
+        let budget = |kept, free| budget(kept, Space { total, free });
+        assert_eq!(budget(0, total), KEPT_BYTES_MAX);
+        assert_eq!(budget(0, floor + 200), 100);
+        assert_eq!(budget(100, floor + 100), 100, "using it does not shrink it");
+        assert_eq!(budget(100, floor), 50, "other writers do");
         assert_eq!(budget(100, 0), 0);
     }
 }

@@ -1,8 +1,9 @@
 //! The one way of a client's writes, which leaves alone what Synod keeps for itself. By a plain
 //! write anybody could take an office from its holder, or write past the caches of files.
 
+use crate::access::{Who, who};
 use crate::sealing::{seal_op, writes_secret};
-use crate::{Error, Keyspace, Result, Stamp};
+use crate::{Error, Keyspace, Result, Stamp, audit};
 use synod_coord::file::FILES;
 use synod_coord::{Keeper, Over, Sequencer, around_keyring, prefix_range, written_over};
 use synod_mvcc::{
@@ -78,7 +79,16 @@ impl Keyspace {
             Box::pin(seal_op(self, &mut op)).await?;
         }
         if over.is_nothing() {
-            return self.write_while_held(op, shown.fence).await;
+            // The scheduler rewrites records all the time, and is no user.
+            let is_audited = shown.jobs && who() != Who::Member;
+            let jobs = if is_audited { audit::job_writes(&op) } else { Vec::new() };
+            let done = self.write_while_held(op, shown.fence).await?;
+            if !matches!(&done.0, Outcome::Txn(result) if !result.succeeded) {
+                for (method, name) in &jobs {
+                    audit::job_written(method, name);
+                }
+            }
+            return Ok(done);
         }
         if let Op::Delete(delete) = &op
             && let Some(parts) = around_keyring(&delete.range)

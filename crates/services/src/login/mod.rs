@@ -6,7 +6,7 @@ mod tokens;
 
 pub use jwt::Jwt;
 
-use crate::access::{Who, from};
+use crate::access::{UserId, Who, from};
 use crate::error::STOPPED;
 use crate::sealing::Sealer;
 use crate::{Error, Kind, Result, audit, read};
@@ -111,7 +111,11 @@ impl Login {
     pub fn who(&self, users: &Users, token: &str) -> Result<Who> {
         // An empty secret verifies no token. The client logs in again, and learns the reason then.
         let secret = self.0.sealer.signing_secret(users).unwrap_or_default();
-        self.0.tokens.read(users, &secret, token)
+        Ok(match self.0.tokens.read(users, &secret, token)? {
+            // A token is valid only for the user who has its name now.
+            Who::User(id) => Who::User(UserId::current(users, id.name().clone())),
+            other => other,
+        })
     }
 
     /// The hash that is kept of a password; an empty one has none. It runs on a thread for it, few
