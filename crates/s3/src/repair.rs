@@ -210,7 +210,7 @@ impl Repair {
     /// Whether nothing is left to do.
     async fn round(&mut self) -> Result<bool, Fault> {
         let audit = self.hub.audit().await?;
-        let decided = self.hub.survey().await?;
+        let mut decided = self.hub.survey().await?;
         self.hub.keys.barrier().await?;
         let (end, begun) = (keys::end_of(&keys::blobs()), Instant::now());
         let (mut from, mut told) = (keys::blobs(), Instant::now());
@@ -230,6 +230,7 @@ impl Repair {
             for pair in &page {
                 let Some((blob, record)) = read_record(pair)? else { continue };
                 let record = self.arrange(&all, blob, record, pair.revision).await?;
+                decided &= !awaits_new_holder(&record, &all);
                 let own = record.nodes.contains(&self.hub.name);
                 let was_lost = self.hub.work.lost_for(blob).is_some();
                 let deep = own && (scrub || was_lost || is_due(blob, hours));
@@ -413,6 +414,14 @@ fn is_due(blob: BlobId, (first, last): (u64, u64)) -> bool {
     // Hours until its turn comes for the first time.
     let wait = (number + HOURS_OF_A_SCRUB - first % HOURS_OF_A_SCRUB) % HOURS_OF_A_SCRUB;
     first + wait <= last
+}
+
+/// Returns whether a blob lists a lost holder although another node could replace it. The
+/// replacement may have been silent, or another change of the record may have won.
+fn awaits_new_holder(record: &Blob, all: &[(String, Node)]) -> bool {
+    let live = || all.iter().filter(|(_, node)| !node.lost).map(|(name, _)| name);
+    record.nodes.iter().any(|holder| !live().any(|name| name == holder))
+        && live().any(|name| !record.nodes.contains(name))
 }
 
 fn read_record(pair: &Pair) -> Result<Option<(BlobId, Blob)>, Fault> {

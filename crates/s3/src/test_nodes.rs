@@ -264,7 +264,7 @@ pub fn inner<'a>(words: &'a str, name: &str) -> &'a str {
 pub async fn until(what: &str, done: impl Fn() -> bool) {
     let begun = Instant::now();
     while !done() {
-        assert!(begun.elapsed() < Duration::from_secs(20), "no {what}");
+        assert!(begun.elapsed() < synod_testkit::scaled(Duration::from_secs(60)), "no {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

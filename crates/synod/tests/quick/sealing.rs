@@ -191,7 +191,7 @@ fn plant_and_scan(dir: &Path, ports: &[u16]) -> (String, String) {
     assert!(node.synod("del synod/keyring").is_err());
     node.ok("put synod/ka before-the-keyring");
     node.ok("put synod/kz after-the-keyring");
-    assert_eq!(node.ok("del synod/k --prefix"), "2");
+    assert_eq!(node.ok("del synod/k --prefix"), "2 deleted");
     assert_eq!(node.ok("secrets status"), "sealed");
 
     let secrets = [S3_KEY, FIRST, SECOND, pair.split_once(':').expect("a pair").1];
