@@ -71,7 +71,8 @@ pub fn discover(root: &Path, selection: &[&str]) -> Result<Vec<Test>, String> {
         let names = list.lines().filter_map(|line| line.strip_suffix(": test"));
         tests.extend(names.map(|name| Test { name: name.to_owned(), ..executable.clone() }));
     }
-    tests.sort_by_cached_key(Test::to_string);
+    // The manual's examples take longest by far, so they must not start last.
+    tests.sort_by_cached_key(|test| (!test.name.starts_with("wheel::"), test.to_string()));
     Ok(tests)
 }
 
