@@ -1,4 +1,4 @@
-//! Who belongs to a cell, and who counts.
+//! Cell membership and quorums.
 
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -10,59 +10,59 @@ use synod_base::codec::{Malformed, Reader, put_bytes, put_varint};
 /// of `outgoing`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Membership {
-    /// Those who count (when joint: the new ones).
+    /// The voters (the new voters if the membership is joint).
     pub voters: BTreeSet<NodeId>,
     /// The old voters of a joint membership.
     pub outgoing: BTreeSet<NodeId>,
-    /// Those who receive and do not count. Never also in `voters`.
+    /// Non-voting members that receive the log. Disjoint from `voters`.
     pub learners: BTreeSet<NodeId>,
 }
 
-/// A wanted change, all parts at once. Two or more voters changed, or a voter
-/// replaced, pass through a joint membership by themselves.
+/// A requested membership change, applied atomically. Replacing a voter or changing several voters
+/// automatically goes through a joint membership.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Change {
-    /// Added as learners. One that votes already makes the change bad: a word
-    /// about a joiner that comes late must not take the vote from it again.
+    /// Nodes to add as learners. Naming a voter makes the change invalid, so that a delayed join
+    /// request cannot demote it.
     pub add_learners: BTreeSet<NodeId>,
     /// Learners that become voters; they must be in sync.
     pub promote: BTreeSet<NodeId>,
-    /// Added as voters at once, without being learners first.
+    /// Nodes to add directly as voters.
     pub add_voters: BTreeSet<NodeId>,
-    /// Removed altogether.
+    /// Members to remove.
     pub remove: BTreeSet<NodeId>,
-    /// Removed if they are learners. One that votes by now makes the change bad:
-    /// whoever asked for it did not know.
+    /// Learners to remove. Naming one that has since been promoted makes the change invalid,
+    /// because the request is stale.
     pub remove_learners: BTreeSet<NodeId>,
 }
 
 impl Membership {
-    /// A membership of voters only.
+    /// Creates a membership without learners.
     pub fn of_voters(voters: impl IntoIterator<Item = NodeId>) -> Membership {
         Membership { voters: voters.into_iter().collect(), ..Membership::default() }
     }
 
-    /// Whether a change is half-way.
+    /// Returns whether the membership is joint.
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
 
-    /// Whether `id` counts.
+    /// Returns whether `id` is a current or outgoing voter.
     pub fn is_voter(&self, id: NodeId) -> bool {
         self.voters.contains(&id) || self.outgoing.contains(&id)
     }
 
-    /// Whether `id` belongs to it in any part.
+    /// Returns whether `id` is a voter or a learner.
     pub fn contains(&self, id: NodeId) -> bool {
         self.is_voter(id) || self.learners.contains(&id)
     }
 
-    /// Everybody, in order.
+    /// Returns all members, sorted.
     pub fn all(&self) -> BTreeSet<NodeId> {
         self.voters.iter().chain(&self.outgoing).chain(&self.learners).copied().collect()
     }
 
-    /// Whether those for whom `has` holds are a quorum (of both halves when joint).
+    /// Returns whether the nodes that satisfy `has` form a quorum (of both voter sets if joint).
     pub fn quorum(&self, has: impl Fn(NodeId) -> bool) -> bool {
         let majority = |set: &BTreeSet<NodeId>| {
             set.is_empty() || set.iter().filter(|&&id| has(id)).count() * 2 > set.len()
@@ -70,10 +70,10 @@ impl Membership {
         !self.voters.is_empty() && majority(&self.voters) && majority(&self.outgoing)
     }
 
-    /// The greatest value that a quorum has reached, given each one's value.
+    /// Returns the highest value that a quorum has reached, given each voter's value.
     pub fn quorum_value(&self, value: impl Fn(NodeId) -> u64) -> u64 {
         let reached = |set: &BTreeSet<NodeId>| {
-            // Asked for at every step: no memory for a cell of the usual size.
+            // Called on every step, so avoid allocating for cells of typical size.
             let (mut few, mut many) = ([0; 8], Vec::new());
             let all = match few.get_mut(..set.len()) {
                 Some(all) => all,
@@ -113,7 +113,7 @@ impl Membership {
         Ok(Membership { voters: set()?, outgoing: set()?, learners: set()? })
     }
 
-    /// The data of an [`EntryKind::Config`](crate::EntryKind) entry.
+    /// Encodes the data of an [`EntryKind::Config`](crate::EntryKind) entry.
     pub fn encode_entry(&self, context: &[u8]) -> Bytes {
         let mut out = Vec::new();
         self.encode(&mut out);
@@ -121,7 +121,7 @@ impl Membership {
         out.into()
     }
 
-    /// Reads back a membership and its context.
+    /// Decodes a configuration entry into its membership and context.
     pub fn decode_entry(data: Bytes) -> Result<(Membership, Bytes), Malformed> {
         let mut r = Reader::new(data);
         let m = Membership::decode(&mut r)?;

@@ -1,4 +1,4 @@
-//! What a host gives a protocol and what it gets back.
+//! The interface between a protocol and its driver.
 
 use crate::config::{Change, Membership};
 use crate::entries::Entries;
@@ -9,19 +9,18 @@ use bytes::Bytes;
 use std::sync::Arc;
 use synod_base::{NodeId, Tick};
 
-/// The number of a journal write of one cell. Minted by the protocol, one per
-/// [`Output::Write`], growing by one from 1 in each life of the process, so
-/// that a truncation and a rewrite of the same index cannot be mistaken for
-/// each other. 0 stands for "nothing to wait for".
+/// The sequence number of a cell's journal write. The protocol assigns one per [`Output::Write`],
+/// counting from 1 at each process start, so that a truncation and a rewrite of the same index are
+/// distinguishable. 0 means "nothing to wait for".
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct WriteSeq(pub u64);
 
-/// What a log entry carries.
+/// The type of a log entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum EntryKind {
     /// A command for the state machine.
     Command,
-    /// Nothing: a new leader's first entry, or a filled hole.
+    /// A no-op: a new leader's first entry, or a filled hole.
     Noop,
     /// A membership (encoded [`Membership`] then the proposer's context).
     Config,
@@ -30,29 +29,28 @@ pub enum EntryKind {
 /// One entry of the replicated log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
-    /// Its place, from 1, without gaps.
+    /// The log index, starting at 1 and contiguous.
     pub index: u64,
-    /// The ballot in which it was *first* proposed (Raft: term; Zab: epoch). The
-    /// same on every node, and it never decreases with the index: so once an
-    /// entry of a later ballot is applied, nothing of an earlier one follows.
+    /// The ballot in which the entry was *first* proposed (Raft: term; Zab: epoch). Identical on
+    /// every node and non-decreasing with the index, so no entry of an earlier ballot is applied
+    /// after one of a later ballot.
     pub term: u64,
-    /// What it carries.
+    /// The entry type.
     pub kind: EntryKind,
     /// The command's bytes; for [`EntryKind::Config`] see [`Membership::decode_entry`].
     pub data: Bytes,
 }
 
-/// A command that a client wants agreed on.
+/// A client command to replicate.
 #[derive(Clone, Debug)]
 pub struct Proposal {
-    /// The driver's own number; it comes back in a refusal or in
-    /// [`Output::Accepted`].
+    /// The driver's request ID, returned in a refusal or in [`Output::Accepted`].
     pub ticket: u64,
     /// The command.
     pub data: Bytes,
 }
 
-/// The prefix of the log that a snapshot stands for.
+/// Metadata of the log prefix that a snapshot replaces.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SnapshotMeta {
     /// Last index it covers.
@@ -61,143 +59,139 @@ pub struct SnapshotMeta {
     pub term: u64,
     /// Membership in force after that index.
     pub membership: Membership,
-    /// Multi-Paxos, whose memberships take effect a window of slots late: while
-    /// `membership` has outgoing voters, they alone choose up to this index, and
-    /// the new ones after it. 0 elsewhere.
+    /// Multi-Paxos only, where a membership takes effect one window of slots late. If `membership`
+    /// has outgoing voters, they alone choose slots up to this index, and the new voters choose
+    /// later slots. Otherwise 0.
     pub joint_until: u64,
 }
 
-/// What the journal and the state of an earlier life still hold.
+/// The data recovered from the journal and the state machine at startup.
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {
     /// The snapshot boundary: the state holds everything up to here.
     pub snapshot: SnapshotMeta,
-    /// Every record of this cell that [`Output::Write`] produced and that was
-    /// not dropped below the boundary, in the order written.
+    /// The cell's [`Output::Write`] records that have not been compacted, in write order.
     pub records: Vec<Bytes>,
     /// Applied index stored with the state (`>= snapshot.index`).
     pub applied: u64,
 }
 
-/// What happens to a protocol.
+/// An input to the protocol state machine.
 #[derive(Debug)]
 pub enum Input {
     /// Time passed. Expected at least every quarter of a heartbeat interval.
     Tick,
     /// A message from a peer arrived.
     Receive {
-        /// Who sent it (authenticated by the transport).
+        /// The sender, authenticated by the transport.
         from: NodeId,
-        /// What it says.
+        /// The message.
         message: Message,
     },
-    /// Clients want these agreed on, in this order. On a node that does not
-    /// lead, every one is refused with a hint at the leader.
+    /// Proposes these commands in order. A non-leader refuses each with a leader hint.
     Propose(Vec<Proposal>),
-    /// A linearizable read wants to know what it must wait for. Also on a
-    /// follower, which asks the leader.
+    /// Requests the read index for a linearizable read. A follower forwards the request to the
+    /// leader.
     Read {
-        /// The driver's own number.
+        /// The driver's request ID.
         ticket: u64,
     },
-    /// Hand leadership to `to`, or to the most up to date voter.
+    /// Transfers leadership to `to`, or to the most up-to-date voter.
     Transfer {
-        /// The driver's own number, answered by `Accepted` (on completion) or `Refused`.
+        /// The driver's request ID, returned in `Accepted` (on completion) or `Refused`.
         ticket: u64,
-        /// The wanted leader.
+        /// The transfer target.
         to: Option<NodeId>,
     },
     /// Change the membership.
     Reconfigure {
-        /// The driver's own number.
+        /// The driver's request ID.
         ticket: u64,
         /// The change.
         change: Box<Change>,
-        /// Bytes that travel in the configuration entry (addresses, names).
+        /// Opaque data stored in the configuration entry (addresses, names).
         context: Bytes,
     },
     /// Every write up to and including this one is durable (contiguous).
     Persisted(WriteSeq),
-    /// The state machine has applied up to `index` and the state's own copy is
-    /// durable up to `durable`: entries at or below `durable` may leave memory
-    /// and journal when no peer needs them within the limits.
+    /// The state machine has applied up to `index` and is durable up to `durable`. Entries up to
+    /// `durable` may be dropped from memory and the journal, subject to the retention limits for
+    /// slow peers.
     Applied {
         /// Applied index.
         index: u64,
-        /// Applied index that a crash of the machine cannot take back.
+        /// The highest applied index that survives a machine crash.
         durable: u64,
     },
-    /// The state of `meta` was received, installed and is durable.
+    /// A received snapshot has been installed and is durable.
     SnapshotInstalled(SnapshotMeta),
-    /// The stream of a snapshot to `to` ended. `installed` is the index that
-    /// the peer now holds, or `None` when it failed.
+    /// A snapshot transfer to a peer ended.
     SnapshotSent {
         /// The peer.
         to: NodeId,
-        /// What it installed.
+        /// The index that the peer installed, or `None` if the transfer failed.
         installed: Option<u64>,
     },
-    /// The answer to [`Output::ReadJournal`].
+    /// The response to [`Output::ReadJournal`].
     JournalRead {
-        /// The peer that it was read for.
+        /// The peer that needs the entries.
         to: NodeId,
-        /// The first index that was asked for.
+        /// The first requested index.
         from: u64,
-        /// Entries from there on, as many as the driver likes; none if the read failed.
+        /// Any number of entries starting at `from`; empty if the read failed.
         entries: Entries,
     },
     /// The transport lost its connection to a peer (a hint, never proof).
     Disconnected(NodeId),
 }
 
-/// What a protocol wants done, in this order.
+/// An action for the driver. Actions must be started in order.
 #[derive(Debug)]
 pub enum Output {
     /// Append this record to the journal.
     Write {
-        /// Its number.
+        /// The write's sequence number.
         seq: WriteSeq,
-        /// What it holds; whoever writes it encodes it, into its own buffer.
+        /// The record, which the writer encodes into its own buffer.
         record: Record,
     },
-    /// Send to a peer once every write up to `after` is durable. Sends to one
-    /// peer may be lost; they should keep their order.
+    /// Send to a peer once every write up to `after` is durable. Messages may be lost, but should
+    /// stay in order per peer.
     Send {
-        /// To whom.
+        /// The recipient.
         to: NodeId,
-        /// What.
+        /// The message.
         message: Message,
-        /// The write it relies on; `WriteSeq(0)`: none.
+        /// The write that the message depends on, or `WriteSeq(0)` for none.
         after: WriteSeq,
     },
-    /// Proposals, a transfer or a reconfiguration of this node were taken. For
-    /// proposals and a reconfiguration: they will be at `index` and those that
-    /// follow, with `term`, if they commit at all; if another entry is applied
-    /// at an index, that one was lost.
+    /// Local proposals, a transfer or a reconfiguration were accepted. Proposals and
+    /// reconfigurations commit, if at all, at consecutive indexes from `index` with `term`. If a
+    /// different entry is applied at one of these indexes, that proposal was lost.
     Accepted {
-        /// The driver's numbers, in the order of the indexes.
+        /// The request IDs, in index order.
         tickets: Vec<u64>,
-        /// Where the first is.
+        /// The index of the first entry.
         index: u64,
-        /// In which ballot.
+        /// The ballot of the entries.
         term: u64,
     },
-    /// These entries are agreed on and durable here: apply them in order.
+    /// These entries are committed and locally durable: apply them in order.
     Commit(Entries),
     /// Reads may be answered once the state has applied `index`.
     ReadReady {
-        /// Whose barrier it was.
+        /// The request IDs of the reads.
         tickets: Vec<u64>,
-        /// What must be applied first.
+        /// The read index.
         index: u64,
     },
-    /// A request was not taken, and nothing was changed by it.
+    /// A request was refused and had no effect.
     Refused {
-        /// The driver's number.
+        /// The driver's request ID.
         ticket: u64,
-        /// Why.
+        /// The reason.
         why: Refusal,
-        /// Who may know better.
+        /// The leader hint.
         leader: Option<NodeId>,
     },
     /// A peer needs the state: stream a snapshot taken at or above the
@@ -206,16 +200,15 @@ pub enum Output {
         /// The peer.
         to: NodeId,
     },
-    /// Records of the journal that only concern indexes at or below this one
-    /// are not needed any more.
+    /// Journal records that only concern indexes up to `upto` are no longer needed.
     Forget {
         /// Last index that may be dropped.
         upto: u64,
     },
-    /// A peer that catches up may need old entries: keep their records in spite of
-    /// [`Output::Forget`], as far as there is room. It replaces the previous request.
+    /// Retain old records for a peer that is catching up, despite [`Output::Forget`] and as far as
+    /// space allows. Replaces the previous request.
     KeepJournal {
-        /// The lowest index to keep; `None`: nothing.
+        /// The lowest index to retain, or `None` to retain nothing.
         from: Option<u64>,
     },
     /// Read committed entries back from the journal ([`crate::committed_entries`]), and always
@@ -230,58 +223,58 @@ pub enum Output {
     },
     /// A membership took effect (Raft: when appended; again when truncated).
     Members(Membership),
-    /// A decision was made.
+    /// A protocol decision, for logs and metrics.
     Event(Event),
 }
 
-/// Where outputs gather; the driver drains it after each step.
+/// The output buffer, which the driver drains after each step.
 pub type Outputs = Vec<Output>;
 
-/// Why a request was not taken.
+/// The reason for refusing a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {
-    /// This node does not lead; see the hint.
+    /// This node is not the leader; see the leader hint.
     NotLeader,
-    /// Nobody leads as far as this node knows.
+    /// This node knows of no leader.
     NoLeader,
-    /// Leadership was lost before the request could be settled.
+    /// Leadership was lost before the request completed.
     LeaderChanged,
-    /// Leadership is being handed over.
+    /// A leadership transfer is in progress.
     Transferring,
     /// Too many bytes or entries are not yet committed ([`Limits`]).
     Overloaded,
-    /// Another membership change is under way.
+    /// Another membership change is in progress.
     ChangeInProgress,
-    /// No entry of the own ballot is committed yet.
+    /// The leader has not yet committed an entry in its current ballot.
     NotReady,
-    /// The change or transfer names somebody who cannot take that part.
+    /// The change or transfer names a node that is not eligible.
     UnknownMember,
     /// The learner is too far behind to be promoted.
     LearnerBehind,
-    /// The member is no learner.
+    /// The member is not a learner.
     NotLearner,
     /// The change would leave no voter, or is empty.
     BadChange,
-    /// The transfer did not end in time.
+    /// The leadership transfer timed out.
     TransferTimedOut,
 }
 
-/// What a node is in its cell.
+/// A node's role in its cell.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
     /// Follows a leader, or waits for one.
     Follower,
-    /// Asks whether it could win, changing nothing (Raft: pre-vote).
+    /// Checks whether it could win an election, without changing state (Raft: pre-vote).
     PreCandidate,
-    /// Stands for election.
+    /// Campaigns for leadership.
     Candidate,
-    /// Leads.
+    /// Leads the cell.
     Leader,
-    /// Receives the log and does not count.
+    /// Receives the log but does not vote.
     Learner,
 }
 
-/// Where a protocol stands; for status, metrics and tests.
+/// The protocol's current state, for status output, metrics and tests.
 #[derive(Clone, Debug)]
 pub struct Status {
     /// This node.
@@ -290,37 +283,37 @@ pub struct Status {
     pub role: Role,
     /// The current ballot.
     pub term: u64,
-    /// Whom it holds for the leader.
+    /// The leader, if known.
     pub leader: Option<NodeId>,
     /// Last index of the log.
     pub last: u64,
-    /// Last index known to be agreed on.
+    /// Commit index.
     pub commit: u64,
     /// Last index applied by the driver.
     pub applied: u64,
-    /// Last index durable in the own journal.
+    /// Last index durable in the local journal.
     pub persisted: u64,
     /// First index still held in memory.
     pub first: u64,
     /// Membership in force.
     pub membership: Arc<Membership>,
-    /// On a leader: what each peer is known to hold durably.
+    /// On a leader, the highest index known to be durable on each peer.
     pub matched: Vec<(NodeId, u64)>,
-    /// Whether a linearizable read needs no other node (a single voter that
-    /// leads and has committed in its own ballot).
+    /// Whether linearizable reads can be served locally: this node is the sole voter, is the
+    /// leader, and has committed in its current ballot.
     pub reads_alone: bool,
 }
 
 /// Timings and bounds. Times in milliseconds.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// A leader sends a heartbeat this often. Sane: 10 to 1,000.
+    /// The heartbeat interval. Reasonable values are 10 to 1,000.
     pub heartbeat_ms: u64,
-    /// A follower that hears nothing for this long (plus up to as much again,
-    /// drawn at random) campaigns. At least 3 × `heartbeat_ms`.
+    /// The election timeout, extended by a random jitter of up to the same length. At least 3 ×
+    /// `heartbeat_ms`.
     pub election_ms: u64,
-    /// A leader whose oldest unfinished journal write is older than this hands
-    /// over, or steps down if nobody can take over. At least `election_ms`.
+    /// If its oldest pending journal write is older than this, a leader transfers leadership, or
+    /// steps down if there is no successor. At least `election_ms`.
     pub disk_stall_ms: u64,
     /// Whether a leader may answer reads within a lease instead of a quorum
     /// round. Assumes that no clock runs faster than another by more than
@@ -328,20 +321,20 @@ pub struct Limits {
     pub lease_reads: bool,
     /// Bound on the difference of the rates of two members' clocks.
     pub lease_drift_percent: u64,
-    /// Most bytes of entries in one append message (at least one entry goes).
+    /// Maximum entry bytes per append message. At least one entry is always sent.
     pub append_bytes_max: usize,
-    /// Most unacknowledged append messages per peer.
+    /// Maximum unacknowledged append messages per peer.
     pub inflight_messages_max: usize,
-    /// Most unacknowledged bytes per peer.
+    /// Maximum unacknowledged bytes per peer.
     pub inflight_bytes_max: usize,
-    /// Most bytes proposed and not yet committed; beyond it: `Overloaded`.
+    /// Maximum uncommitted bytes. Further proposals get `Overloaded`.
     pub uncommitted_bytes_max: usize,
-    /// Most reads waiting for a barrier; beyond it: `Overloaded`.
+    /// Maximum reads waiting for a read index. Further reads get `Overloaded`.
     pub reads_waiting_max: usize,
     /// Applied and durable entries kept in memory for slow peers, in bytes. A peer that gets a
     /// snapshot is served older ones from the journal.
     pub retained_bytes_max: usize,
-    /// The same in entries.
+    /// Maximum number of applied and durable entries kept in memory for slow peers.
     pub retained_entries_max: usize,
 }
 
@@ -364,19 +357,18 @@ impl Default for Limits {
     }
 }
 
-/// A replicated log's protocol.
+/// A consensus protocol for a replicated log.
 pub trait Consensus: Send + std::fmt::Debug {
-    /// Takes one input. Outputs are pushed in the order in which the driver
-    /// must begin them.
+    /// Processes one input. Pushes outputs in the order in which the driver must start them.
     fn step(&mut self, now: Tick, input: Input, out: &mut Outputs);
 
-    /// Where it stands.
+    /// Returns the current status.
     fn status(&self) -> Status;
 
-    /// What it holds of what it has bound itself to.
+    /// Returns this member's ballot, vote stage and last log index.
     fn pledge(&self) -> Pledge;
 
-    /// Membership in force at an applied index (for a snapshot taken there)
-    /// and that entry's ballot; `None` if the log no longer knows.
+    /// Returns the snapshot metadata (membership and ballot) at an applied index, or `None` if the
+    /// index has been compacted.
     fn boundary(&self, index: u64) -> Option<SnapshotMeta>;
 }

@@ -1,14 +1,14 @@
-//! Rows of entries, shared by whoever holds them: the log, messages, commits.
+//! Batches of entries, shared between the log, messages and commits.
 
 use crate::contract::{Entry, EntryKind, Proposal};
 use std::fmt;
 use std::ops::{Deref, Range};
 use std::sync::Arc;
 
-/// Bytes that an entry is charged with besides its data.
+/// Per-entry overhead in bytes, for size accounting.
 const ENTRY_COST: u64 = 32;
 
-/// What an entry is charged with.
+/// Returns the accounted size of an entry.
 pub(crate) fn cost(data_len: usize) -> u64 {
     data_len as u64 + ENTRY_COST
 }
@@ -17,34 +17,33 @@ fn sum(entries: &[Entry]) -> u64 {
     entries.iter().map(|e| cost(e.data.len())).sum()
 }
 
-/// Entries in order of their indexes, and without a gap in a message, a commit
-/// or a log. Clones and parts share the memory: what was proposed as one batch
-/// stays one on its way through the cell. What everybody asks of them is added
-/// up once.
+/// Entries in index order; contiguous in a message, a commit or a log. Clones and slices share
+/// memory, so a proposed batch passes through the cell without copying. The total size is cached.
 #[derive(Clone, Default)]
 pub struct Entries {
     all: Arc<[Entry]>,
     from: u32,
     to: u32,
     cost: u64,
-    /// Whether there is a configuration in `all`.
+    /// Whether `all` contains a configuration entry.
     configs: bool,
 }
 
 impl Entries {
-    /// Those at these places of the row (not indexes of the log).
+    /// Returns the entries at these positions in the batch (not log indexes).
     pub fn part(&self, places: Range<usize>) -> Entries {
         let cost = self.cost_of(places.clone());
         let from = self.from + places.start as u32;
         Entries { all: self.all.clone(), from, to: from + places.len() as u32, cost, ..*self }
     }
 
-    /// What all of them are charged with.
+    /// Returns the total accounted size.
     pub(crate) fn cost(&self) -> u64 {
         self.cost
     }
 
-    /// The same of those at these places: the fewer of them or of the others are added up.
+    /// Returns the accounted size of a range, by summing the range or its complement, whichever is
+    /// shorter.
     pub(crate) fn cost_of(&self, places: Range<usize>) -> u64 {
         assert!(places.start <= places.end && places.end <= self.len(), "a part of the row");
         if 2 * places.len() <= self.len() {
@@ -53,18 +52,18 @@ impl Entries {
         self.cost - sum(&self[..places.start]) - sum(&self[places.end..])
     }
 
-    /// The configurations among them.
+    /// Returns the configuration entries.
     pub(crate) fn configs(&self) -> impl Iterator<Item = &Entry> {
         let some = if self.configs { &self[..] } else { &[] };
         some.iter().filter(|e| e.kind == EntryKind::Config)
     }
 
-    /// Those from this place on.
+    /// Returns all but the first `places` entries.
     pub fn skip(&self, places: usize) -> Entries {
         self.part(places.min(self.len())..self.len())
     }
 
-    /// A leader's batch from index `first` on, and the tickets of it.
+    /// Converts proposals into their tickets and entries starting at index `first`.
     pub(crate) fn propose(batch: Vec<Proposal>, first: u64, term: u64) -> (Vec<u64>, Entries) {
         let tickets = batch.iter().map(|p| p.ticket).collect();
         let entry = |(p, index): (Proposal, u64)| Entry {

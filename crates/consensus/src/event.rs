@@ -1,44 +1,43 @@
-//! Decisions and their reasons.
+//! Events that record protocol decisions and their reasons.
 //!
-//! One stream of these feeds the log, the metrics, the recorder, the console
-//! and the diagnosis. **Invariants**: an event is a decision, never a message
-//! (steady traffic emits none); its reason is taken where it was decided; its
-//! `Display` is one line.
+//! One event stream feeds the log, the metrics, the recorder, the console and the diagnosis.
+//! **Invariants**: an event records a decision, never a message (steady traffic emits none); the
+//! reason is captured where the decision is made; `Display` prints one line.
 
 use std::fmt;
 use synod_base::NodeId;
 
-/// Why a node stands for election.
+/// The reason for starting an election.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CampaignReason {
-    /// Nothing was heard from a leader for the drawn time.
+    /// The randomized election timeout expired.
     LeaderSilent,
     /// The connection to the leader dropped.
     LeaderDisconnected,
-    /// It is the only voter.
+    /// This node is the only voter.
     Alone,
-    /// The leader asked it to take over.
+    /// The leader is transferring leadership to this node.
     Transfer,
-    /// A quorum answered the pre-vote with yes.
+    /// A quorum granted the pre-vote.
     PreVoteWon,
-    /// Another one looks for a leader, and this node hears none either.
+    /// A peer started an election, and this node has no live leader either.
     PeerLooks,
 }
 
-/// Why a vote was not given.
+/// The reason for refusing a vote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum VoteRefusal {
     /// The voter has recently heard from a leader.
     LeaderAlive,
-    /// The candidate's log misses entries that the voter holds.
+    /// The candidate's log is behind the voter's.
     LogBehind,
-    /// The voter's vote of that term is given to another.
+    /// The voter has already voted for another candidate in this term.
     AlreadyVoted,
-    /// The asked term is over.
+    /// The requested term is stale.
     OldTerm,
 }
 
-/// Why a leader or candidate is one no more.
+/// The reason why a leader or candidate stepped down.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StandDownReason {
     /// Too few voters were heard from.
@@ -48,46 +47,45 @@ pub enum StandDownReason {
     },
     /// A message of a later term arrived.
     LaterTerm {
-        /// Who sent it.
+        /// The sender.
         from: NodeId,
     },
-    /// Members that came to light after the election would not promise (Multi-Paxos).
+    /// Members discovered after the election refused to promise (Multi-Paxos).
     NoPromise {
-        /// They.
+        /// The members that refused.
         refused: Vec<NodeId>,
     },
-    /// What was proposed in earlier ballots could not be proposed again in time
-    /// (Multi-Paxos).
+    /// Re-proposing the values of earlier ballots timed out (Multi-Paxos).
     RecoveryStuck {
         /// The first slot that is not known to be chosen.
         slot: u64,
         /// Voters whose promise, or acceptance of that slot, has not come.
         missing: Vec<NodeId>,
     },
-    /// A snapshot replaced the history that it was going to lead with (Zab).
+    /// A snapshot replaced the prospective leader's history (Zab).
     HistoryReplaced {
         /// The snapshot's last index.
         index: u64,
     },
-    /// The own journal does not finish its writes and nobody took over in time.
+    /// The local journal is stalled and no successor took over in time.
     DiskStalled,
     /// The membership that removes this leader is committed.
     Removed,
 }
 
-/// Why leadership is handed over.
+/// The reason for a leadership transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TransferReason {
-    /// Somebody asked for it.
+    /// The transfer was requested.
     Asked,
-    /// The leader's own journal does not finish its writes.
+    /// The leader's journal is stalled.
     DiskStalled,
 }
 
-/// Why a peer cannot be brought up to date from the log.
+/// The reason why a peer cannot catch up from the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SnapshotReason {
-    /// It needs an entry that the retained log no longer has.
+    /// The peer needs an entry that has been compacted.
     BelowLog {
         /// The entry it needs.
         next: u64,
@@ -96,34 +94,34 @@ pub enum SnapshotReason {
     },
 }
 
-/// How a leader brings a peer's history in line with its own (Zab).
+/// The method by which a leader synchronises a peer's history (Zab).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SyncMethod {
-    /// What it lacks is sent.
+    /// Send the missing entries.
     Diff,
-    /// What it has besides is cut first.
+    /// Truncate the divergent entries first.
     Trunc,
 }
 
 /// A decision of a protocol, with its reason.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
-    /// This node asks for votes.
+    /// This node requested votes.
     Campaigned {
-        /// The term it wants to lead.
+        /// The term of the campaign.
         term: u64,
-        /// Only asks whether it could win; nothing is changed by it.
+        /// Whether this is a pre-vote, which changes no state.
         pre: bool,
-        /// Why.
+        /// The reason.
         why: CampaignReason,
     },
-    /// A campaign cannot win any more.
+    /// A campaign can no longer win.
     CampaignLost {
-        /// The term it wanted.
+        /// The term of the campaign.
         term: u64,
         /// Whether it was the pre-vote.
         pre: bool,
-        /// Who refused, and why.
+        /// The voters that refused, with their reasons.
         refused: Vec<(NodeId, VoteRefusal)>,
     },
     /// This node gave its vote (never for a pre-vote).
@@ -137,14 +135,14 @@ pub enum Event {
     VoteRefused {
         /// The candidate.
         to: NodeId,
-        /// The term it wanted.
+        /// The requested term.
         term: u64,
         /// Whether it was a pre-vote.
         pre: bool,
-        /// Why.
+        /// The reason.
         why: VoteRefusal,
     },
-    /// This node leads.
+    /// This node became the leader.
     BecameLeader {
         /// The term.
         term: u64,
@@ -158,61 +156,61 @@ pub enum Event {
         /// The term.
         term: u64,
     },
-    /// This node leads or stands no more.
+    /// This node stepped down as leader or candidate.
     StoodDown {
         /// The term it had.
         term: u64,
-        /// Why.
+        /// The reason.
         why: StandDownReason,
     },
-    /// A follower holds the leader for lost.
+    /// A follower timed out waiting for the leader.
     LeaderLost {
         /// The leader.
         leader: NodeId,
-        /// How long it was silent.
+        /// Time since the leader's last message.
         silent_ms: u64,
     },
-    /// The process did not run for so long that silence proves nothing; the
-    /// election or quorum check is put off.
+    /// The process was paused for so long that missing heartbeats prove nothing. The election or
+    /// quorum check is postponed.
     Starved {
         /// The gap between two ticks.
         gap_ms: u64,
-        /// By how much it was put off.
+        /// The length of the postponement.
         extended_ms: u64,
     },
-    /// The journal does not finish a write.
+    /// A journal write is stalled.
     DiskStalled {
         /// Age of the oldest unfinished write.
         age_ms: u64,
-        /// Whether this node leads (and so hands over).
+        /// Whether this node is the leader (and therefore transfers leadership).
         leading: bool,
     },
-    /// The journal finishes its writes again.
+    /// Journal writes are completing again.
     DiskRecovered,
-    /// Leadership is being handed over.
+    /// A leadership transfer started.
     TransferStarted {
-        /// To whom.
+        /// The target.
         to: NodeId,
-        /// Why.
+        /// The reason.
         why: TransferReason,
     },
-    /// The wanted node leads.
+    /// The transfer target became the leader.
     TransferDone {
         /// The new leader.
         to: NodeId,
     },
-    /// The wanted node did not take over.
+    /// The transfer target did not take over in time.
     TransferAborted {
-        /// Who should have.
+        /// The target.
         to: NodeId,
-        /// How far its log was behind.
+        /// The target's lag, in entries.
         behind: u64,
     },
     /// A peer needs a snapshot.
     SnapshotNeeded {
         /// The peer.
         to: NodeId,
-        /// Why.
+        /// The reason.
         why: SnapshotReason,
     },
     /// An installed snapshot became the start of the log.
@@ -222,47 +220,47 @@ pub enum Event {
         /// Whether entries beyond it were kept (they matched).
         kept_log: bool,
     },
-    /// An installed snapshot is older than what is held.
+    /// An installed snapshot was ignored because the local state is newer.
     SnapshotStale {
         /// Its last index.
         index: u64,
-        /// What is already held.
+        /// The last index already passed to the state machine.
         held: u64,
     },
-    /// Entries that conflict with the leader's were cut off.
+    /// Entries that conflict with the leader's log were truncated.
     LogTruncated {
         /// First index removed.
         from: u64,
         /// Last index removed.
         to: u64,
-        /// The leader who has others there.
+        /// The leader with the conflicting entries.
         leader: NodeId,
     },
-    /// Among those who promised the epoch, one holds a newer history than the
-    /// leader to be, which fetches it (Zab's discovery).
+    /// A member that promised the epoch has a newer history, which the prospective leader fetches
+    /// (Zab's discovery).
     HistoryBehind {
-        /// Who holds it.
+        /// The member with the newest history.
         newest: NodeId,
         /// Its last index.
         last: u64,
-        /// The epoch of that.
+        /// The epoch of its last entry.
         term: u64,
     },
-    /// That history is here.
+    /// The newest history has been fetched.
     HistoryTaken {
         /// Its last index.
         upto: u64,
     },
-    /// A leader brings a peer in line (Zab's synchronisation).
+    /// The leader is synchronising a peer (Zab).
     Synchronised {
         /// The peer.
         to: NodeId,
-        /// How.
+        /// The method.
         how: SyncMethod,
         /// The last index that both have.
         after: u64,
     },
-    /// This node holds all that an epoch begins with, and acknowledges that.
+    /// This node has the epoch's complete initial history and acknowledges it.
     EpochEntered {
         /// The epoch.
         epoch: u64,
@@ -279,19 +277,20 @@ pub enum Event {
         outgoing: Vec<NodeId>,
         /// Learners.
         learners: Vec<NodeId>,
-        /// Whether it came back because a later one was cut off.
+        /// Whether this membership was restored because a later one was truncated.
         fell_back: bool,
     },
-    /// Proposals are refused: too much is uncommitted. Once, until one is taken again.
+    /// Proposals are being refused because too many bytes are uncommitted. Emitted once per period
+    /// of overload.
     Overloaded {
         /// Uncommitted bytes.
         uncommitted_bytes: u64,
     },
     /// A number of reads were refused together.
     ReadsRefused {
-        /// How many.
+        /// The number of reads.
         count: usize,
-        /// Why.
+        /// The reason.
         why: crate::Refusal,
     },
     /// Values of earlier ballots were proposed again (Multi-Paxos).
@@ -302,23 +301,23 @@ pub enum Event {
         from: u64,
         /// Last slot.
         to: u64,
-        /// Slots of which nothing was found: they became no-ops.
+        /// The number of slots without a value, filled with no-ops.
         holes: u64,
-        /// Values that were found and cannot have been chosen.
+        /// The number of values dropped because they cannot have been chosen.
         dropped: usize,
     },
-    /// Entries of a voter whose log is newer were taken over, to be fit to lead.
+    /// This node copied entries from a voter with a newer log, to become electable.
     Borrowed {
         /// The voter.
         from: NodeId,
-        /// Last index taken over.
+        /// Last index copied.
         upto: u64,
     },
-    /// A message from a peer made no sense and was dropped.
+    /// An invalid message from a peer was dropped.
     BadMessage {
         /// The peer.
         from: NodeId,
-        /// What was wrong.
+        /// A description of the problem.
         what: &'static str,
     },
 }

@@ -16,7 +16,7 @@ fn ends(entries: &Entries) -> Option<(u64, u64)> {
 }
 
 impl Record {
-    /// The lowest and the highest index of its entries, if it has any.
+    /// Returns the lowest and highest index of the record's entries, if it has any.
     pub fn span(&self) -> Option<(u64, u64)> {
         match self {
             Record::Raft(record) => ends(&record.entries),
@@ -49,8 +49,8 @@ pub fn committed_entries(
     Ok((from..=upto).map_while(|index| found.remove(&index)).collect())
 }
 
-/// Gathers the records for [`crate::Recovered`]. Those that a later boundary made obsolete are
-/// dropped on the way, so that a journal kept for a backlog costs no memory at a restart.
+/// Collects the records for [`crate::Recovered`]. Drops those that a later boundary made obsolete,
+/// so that a journal retained for a backlog costs no memory at restart.
 #[derive(Debug, Default)]
 pub struct LiveRecords {
     /// Segment, last index concerned, and the record; oldest first.
@@ -58,7 +58,7 @@ pub struct LiveRecords {
 }
 
 impl LiveRecords {
-    /// Takes the next record of the journal, and returns its [`Record::span`].
+    /// Adds the next journal record and returns its [`Record::span`].
     pub fn push(&mut self, segment: u64, bytes: Bytes) -> Option<(u64, u64)> {
         let Ok(view) = RecordView::decode(bytes.clone()) else {
             // Recovery reports it.
@@ -74,12 +74,12 @@ impl LiveRecords {
         span(view.entries.iter().map(|(_, entry)| entry.index))
     }
 
-    /// The oldest segment that recovery needs; 0 if there are no records.
+    /// Returns the oldest segment that recovery needs, or 0 if there are no records.
     pub fn first_segment(&self) -> u64 {
         self.records.front().map_or(0, |(segment, ..)| *segment)
     }
 
-    /// The records, in the order written.
+    /// Returns the records in write order.
     pub fn into_records(self) -> Vec<Bytes> {
         self.records.into_iter().map(|(.., bytes)| bytes).collect()
     }

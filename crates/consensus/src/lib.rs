@@ -1,23 +1,21 @@
-//! Agreement: one contract, and the protocols behind it (Raft,
-//! Multi-Paxos, Zab).
+//! Consensus protocols (Raft, Multi-Paxos, Zab) behind one interface.
 //!
-//! **Why a crate**: a protocol decides and does nothing else. It takes an
-//! [`Input`] and the present [`Tick`](synod_base::Tick), and pushes [`Output`]s: records to
-//! write, messages to send, commits, answers, events. The host binds that to a
-//! real machine, the simulator to a simulated one, and both run the same code.
+//! **Why a crate**: a protocol is a pure state machine. It takes an [`Input`] and the current
+//! [`Tick`](synod_base::Tick), and pushes [`Output`]s: records to write, messages to send, commits,
+//! responses and events. The host and the simulator drive the same code.
 //!
 //! **Invariants**
 //! - Deterministic: the same seed and the same inputs give the same outputs.
-//! - *Persist before send is data*: a message that relies on a write names it
-//!   ([`Output::Send::after`]); the driver sends it only when every write up to
-//!   that sequence is durable.
-//! - [`Output::Commit`] never passes what the node's own journal holds durably,
-//!   so the state can never be ahead of the journal.
+//! - *Persist before send is explicit*: a message names the write that it depends on
+//!   ([`Output::Send::after`]). The driver sends it only when every write up to that sequence
+//!   number is durable.
+//! - [`Output::Commit`] contains only entries that are durable in the local journal, so the state
+//!   machine is never ahead of the journal.
 //! - Every queue and buffer is bounded by a field of [`Limits`].
 //! - Every decision emits an [`Event`] that carries its reason.
 //!
-//! **Must not know**: what a command means (bytes), what a file, a socket, a
-//! clock or a thread is; the protocols never know each other.
+//! **Must not know**: the meaning of commands (they are opaque bytes), files, sockets, clocks or
+//! threads. The protocols do not depend on each other.
 
 mod config;
 mod contract;

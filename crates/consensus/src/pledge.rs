@@ -1,25 +1,26 @@
-//! What a member has bound itself to, as it says itself and as others know it.
+//! Detects a member that has lost durable state, by comparing its state with what its peers have
+//! observed.
 //!
-//! A member whose disk holds less than others know of it has forgotten a part of its promises: an old
-//! copy of its data was put back, or its disk lost what it had said was written. It must not vote
-//! under its id any more, as one that lost its whole disk.
+//! A member whose disk holds less than its peers have observed has lost promises: it was restored
+//! from an old backup, or its disk lost acknowledged writes. Like a member that lost its whole
+//! disk, it must never vote under its ID again.
 //!
-//! **Invariant**: a member that forgot nothing never holds less than anybody knows of it. So only
-//! what was durable before it was said is known by a message, and of its log only what is never cut
-//! off: what is committed, and in Multi-Paxos all that was accepted.
+//! **Invariant**: an intact member never holds less than any peer has observed. A message therefore
+//! counts as evidence only for state that was durable before it was sent, and only for log entries
+//! that are never truncated: committed entries and, in Multi-Paxos, all accepted ones.
 
 use crate::{Message, paxos, raft, zab};
 use synod_base::planted;
 
-/// See the file's header.
+/// A summary of a member's durable promises and log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Pledge {
     /// The latest ballot in which it took part.
     pub ballot: u64,
-    /// How far it went in that ballot: it knows of it, gave its vote or promise, or (Zab) acknowledged
-    /// what the epoch begins with.
+    /// The stage reached in that ballot: seen, voted or promised, or (Zab) acknowledged the epoch's
+    /// initial history.
     pub stage: u8,
-    /// How far its log goes. For others: how far they know it to go for good.
+    /// The last log index. As observed by peers, the last index that can never be truncated.
     pub index: u64,
 }
 
@@ -29,13 +30,13 @@ pub(crate) const VOTED: u8 = 1;
 pub(crate) const ENTERED: u8 = 2;
 
 impl Pledge {
-    /// Whether a member that has this much has forgotten some of what is `known` of it.
+    /// Returns whether this state is behind the state that peers have observed (`known`).
     pub fn falls_short_of(&self, known: &Pledge) -> bool {
         let less = (self.ballot, self.stage) < (known.ballot, known.stage);
         (less || self.index < known.index) && !planted("member: what it forgot is not noticed")
     }
 
-    /// What is known by both.
+    /// Merges another observation, keeping the maximum.
     pub fn join(&mut self, other: &Pledge) {
         (self.ballot, self.stage) = (self.ballot, self.stage).max((other.ballot, other.stage));
         self.index = self.index.max(other.index);
@@ -43,7 +44,7 @@ impl Pledge {
 }
 
 impl Message {
-    /// What it shows of its sender for good, if it does.
+    /// Returns the durable state of the sender that this message proves, if any.
     pub fn pledge(&self) -> Option<Pledge> {
         let (ballot, stage, index) = match self {
             Message::Raft(raft::Message { term, body }) => {

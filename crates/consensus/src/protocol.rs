@@ -1,5 +1,4 @@
-//! Which protocols there are, and what the driver may do with the messages and
-//! records of any of them.
+//! Protocol selection, and protocol-independent wrappers for messages and records.
 
 use crate::config::Membership;
 use crate::contract::{Consensus, Entry, Limits, Recovered, SnapshotMeta};
@@ -9,7 +8,7 @@ use std::fmt;
 use synod_base::codec::Malformed;
 use synod_base::{NodeId, Tick};
 
-/// Which protocol a cell runs: chosen when the cell is made, and for its life.
+/// A cell's consensus protocol, fixed when the cell is created.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub enum Protocol {
     /// Raft.
@@ -22,12 +21,11 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// All of them.
+    /// All protocols.
     pub const ALL: [Protocol; 3] = [Protocol::Raft, Protocol::Paxos, Protocol::Zab];
 
-    /// A member of a cell that runs it, from what an earlier life left (for a
-    /// fresh cell: a [`SnapshotMeta`] with the first membership). The error
-    /// names what was recovered and does not fit.
+    /// Starts a member from recovered state. A new cell passes a [`SnapshotMeta`] with the initial
+    /// membership. Fails if the recovered state is inconsistent.
     pub fn start(
         self,
         id: NodeId,
@@ -68,20 +66,20 @@ impl std::str::FromStr for Protocol {
     }
 }
 
-/// A message between members. It knows its protocol; one for another protocol
-/// than the cell's is an error of the driver.
+/// A message between members, tagged with its protocol. Delivering it to a cell of another protocol
+/// is a driver bug.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Message {
-    /// Raft's.
+    /// A Raft message.
     Raft(raft::Message),
-    /// Multi-Paxos'.
+    /// A Multi-Paxos message.
     Paxos(paxos::Message),
-    /// Zab's.
+    /// A Zab message.
     Zab(zab::Message),
 }
 
 impl Message {
-    /// Whether it only says that somebody lives.
+    /// Returns whether this is a heartbeat or a heartbeat response.
     pub fn is_heartbeat(&self) -> bool {
         match self {
             Message::Raft(m) => {
@@ -140,11 +138,11 @@ impl fmt::Display for Message {
 /// A journal record of any protocol. It shares the entries with the log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Record {
-    /// Raft's.
+    /// A Raft record.
     Raft(raft::Record),
-    /// Multi-Paxos'.
+    /// A Multi-Paxos record.
     Paxos(paxos::Record),
-    /// Zab's.
+    /// A Zab record.
     Zab(zab::Record),
 }
 
@@ -158,7 +156,7 @@ impl Record {
         }
     }
 
-    /// The encoded record by itself.
+    /// Returns the encoded record.
     pub fn to_bytes(&self) -> Bytes {
         match self {
             Record::Raft(record) => record.to_bytes(),
@@ -167,7 +165,7 @@ impl Record {
         }
     }
 
-    /// What it holds.
+    /// Converts the record into its protocol-independent view.
     pub fn view(self) -> RecordView {
         match self {
             Record::Raft(record) => record.view(),
@@ -177,14 +175,14 @@ impl Record {
     }
 }
 
-/// What a journal record holds, whatever protocol wrote it; for tools and tests.
+/// The protocol-independent contents of a journal record, for tools and tests.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RecordView {
-    /// Whose it is.
+    /// The protocol that wrote the record.
     pub protocol: Protocol,
-    /// The ballot that its writer was in.
+    /// The writer's ballot.
     pub term: u64,
-    /// Whom the writer supported in it.
+    /// The node that the writer voted for or promised in that ballot.
     pub supports: Option<NodeId>,
     /// Commit index when written; a hint.
     pub commit: u64,
@@ -197,7 +195,7 @@ pub struct RecordView {
 }
 
 impl RecordView {
-    /// Reads a record: it tells by itself whose it is.
+    /// Decodes a record of any protocol, which the first byte identifies.
     pub fn decode(bytes: Bytes) -> Result<RecordView, Malformed> {
         match bytes.first().map(|flags| flags >> 6) {
             Some(0) => Ok(raft::Record::decode(bytes)?.view()),
@@ -207,9 +205,9 @@ impl RecordView {
         }
     }
 
-    /// The last index that the record concerns (0: only the ballot). A segment
-    /// may go after `Forget { upto }` when this is at or below `upto` for each
-    /// of its records (see `raft/record.rs`).
+    /// Returns the last index that the record concerns, or 0 if it has only a ballot. After `Forget
+    /// { upto }`, a segment may be deleted if this is at most `upto` for all its records (see
+    /// `raft/record.rs`).
     pub fn last_index(&self) -> u64 {
         let boundary = self.boundary.as_ref().map_or(0, |b| b.index);
         self.entries.iter().map(|(_, e)| e.index).max().unwrap_or(0).max(boundary)

@@ -1,9 +1,9 @@
-//! Time, and whom this node holds for the leader.
+//! Timers and leader tracking.
 //!
 //! **Invariants**
-//! - Silence proves nothing while this process did not run.
-//! - Only one that counts, and whose journal finishes its writes, stands for election.
-//! - With leases, nobody stands or votes before what it promised a leader has ended.
+//! - Time during which this process was paused does not count as leader silence.
+//! - A node campaigns only if it is a voter and its journal is not stalled.
+//! - With lease reads, a node neither campaigns nor votes until the lease it granted has expired.
 
 use super::{Member, Rules};
 use crate::contract::Role;
@@ -26,7 +26,7 @@ impl<R: Rules> Member<R> {
         self.tick_transfer();
     }
 
-    /// What the leader (or the followers) sent may still wait in this process's queues.
+    /// Extends timeouts after a process pause, because peers' messages may still be queued locally.
     fn after_starvation(&mut self, gap_ms: u64) {
         let extended_ms = gap_ms.min(self.limits.election_ms);
         if let Some(lead) = &mut self.lead {
@@ -51,8 +51,8 @@ impl<R: Rules> Member<R> {
     }
 
     fn tick_follower(&mut self) {
-        // One that has just become the only voter keeps what it promised the leader
-        // (with leases), who is about to go.
+        // A node that has just become the sole voter still honours the lease that it granted to the
+        // departing leader.
         if self.alone()
             && self.role == Role::Follower
             && self.may_campaign()
@@ -68,7 +68,8 @@ impl<R: Rules> Member<R> {
         let silent = self.watch.silent_ms(self.now);
         if let Some(leader) = self.watch.leader.filter(|_| silent >= self.limits.election_ms) {
             self.event(Event::LeaderLost { leader, silent_ms: silent });
-            // It may have been no more than that: not twice the wait at once.
+            // The leader may only have paused. Record half the silence so that the timeout does not
+            // double at once.
             self.watch.note_silence(silent / 2, self.now);
             self.set_leader(None);
         }
@@ -100,7 +101,7 @@ impl<R: Rules> Member<R> {
         }
     }
 
-    /// The leader of the present ballot gave a sign of life.
+    /// Records a message from the leader of the current ballot.
     pub fn hear_leader(&mut self, from: NodeId) {
         if self.role != Role::Follower {
             R::stand_down(self, None);
@@ -110,7 +111,7 @@ impl<R: Rules> Member<R> {
         self.draw_deadline();
     }
 
-    /// The leader wants this node to lead.
+    /// Handles the leader's request to take over leadership.
     pub fn on_take_over(&mut self) {
         if self.may_campaign() && self.role == Role::Follower {
             R::campaign(self, CampaignReason::Transfer, false);

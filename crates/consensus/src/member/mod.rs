@@ -1,19 +1,22 @@
-//! A member of a cell: what is the same whichever protocol it runs. Time, the own disk, whom it holds
-//! for the leader, reads, proposals, handing over. [`Rules`] are what makes a protocol.
+//! Protocol-independent logic of a cell member: timers, disk stalls, leader tracking, reads,
+//! proposals and leadership transfer. Each protocol implements [`Rules`].
 //!
 //! **Invariants**
-//! - `role` is [`Role::Leader`] exactly while this node may propose and answer; then `lead` is there.
-//! - `applied <= emitted <= commit`, and all emitted entries are durable here.
-//! - At most one journal record a step, written after everything else of that step.
+//! - `role` is [`Role::Leader`] exactly while this node may propose and serve reads. `lead` is then
+//!   `Some`.
+//! - `applied <= emitted <= commit`, and all emitted entries are locally durable.
+//! - Each step writes at most one journal record, built at the end of the step.
 //!
-//! **What the driver guarantees**: `Persisted` reports a contiguous prefix of the writes, in order; a
-//! `Send` starts after its `after` is durable; a seed differs between two lives of a node, so that an
-//! answer to a read of an earlier life is not taken for one of this; a node that lost its disk comes
-//! back under another id; a failed write or fsync stops the node. `Disconnected` comes after all that
-//! was received over that connection: a later message of the leader would count as a sign of life and
-//! cost a full time-out.
+//! **Driver guarantees**
+//! - `Persisted` reports a contiguous prefix of the writes, in order.
+//! - A `Send` starts only after its `after` is durable.
+//! - The seed changes on each restart, so a response to a read from before the restart cannot match
+//!   a new read.
+//! - A node that lost its disk rejoins under a new ID. A failed write or fsync stops the node.
+//! - `Disconnected` follows all messages received on that connection. A later message from the
+//!   leader would reset the timer and cost a full timeout.
 //!
-//! **Must not know**: clocks (time is an argument), threads, which protocol it runs.
+//! **Must not know**: clocks (time is an argument), threads, the specific protocol.
 
 mod follow;
 mod lead;
@@ -38,7 +41,7 @@ use std::sync::Arc;
 use synod_base::{NodeId, Rng, Tick};
 use transfer::Handover;
 
-/// One member of a cell; `own` is what only its protocol has.
+/// A cell member. `own` is the protocol-specific state.
 #[derive(Debug)]
 pub(crate) struct Member<R: Rules> {
     pub id: NodeId,
@@ -49,9 +52,9 @@ pub(crate) struct Member<R: Rules> {
 
     // The journal.
     pub writes: Writes,
-    /// Ballot and vote have changed since the last record.
+    /// Whether the ballot or vote has changed since the last record.
     pub hard_dirty: bool,
-    /// The write that makes the present ballot and vote durable.
+    /// The write that makes the current ballot and vote durable.
     pub hard_seq: WriteSeq,
     /// All entries up to here are durable.
     pub persisted: u64,
@@ -61,14 +64,14 @@ pub(crate) struct Member<R: Rules> {
     pub applied: u64,
     pub durable: u64,
 
-    // What part this node plays.
+    // Role and leadership.
     pub role: Role,
     pub watch: Watch,
     pub lead: Option<Box<Lead<R>>>,
     asked: AskedReads,
     pub handover: Option<Handover>,
     overloaded: bool,
-    /// Snapshots for those who ask for what is not held here any more.
+    /// Snapshot transfers to peers that requested compacted entries.
     pub snapshots: Streams,
     pub catching_up: CatchingUp,
 
@@ -76,110 +79,112 @@ pub(crate) struct Member<R: Rules> {
     pub own: R,
 }
 
-/// What only a leader has, or who is about to lead; `own` is what its protocol adds.
+/// The state of a leader or prospective leader. `own` is the protocol-specific part.
 #[derive(Debug)]
 pub(crate) struct Lead<R: Rules> {
     pub peers: BTreeMap<NodeId, R::Peer>,
     pub reads: LeaderReads,
     pub next_heartbeat: Tick,
-    /// Something that commit depends on has moved.
+    /// Whether the commit index needs to be recomputed.
     pub moved: bool,
-    /// Silence counts from here on (put off when the process was starved).
+    /// The earliest time from which the quorum check measures silence. Postponed after a process
+    /// pause.
     pub quorum_since: Tick,
     pub own: R::Lead,
 }
 
-/// What a leader knows of a peer, whichever protocol.
+/// The leader's protocol-independent view of a peer.
 pub(crate) trait Peer: Debug + Send {
-    /// When anything of this ballot was last heard from it.
+    /// Returns the time of the peer's last message in this ballot.
     fn heard(&self) -> Tick;
-    /// The highest round of heartbeats that it answered.
+    /// Returns the highest heartbeat round that the peer acknowledged.
     fn round(&self) -> u64;
-    /// It holds everything up to here.
+    /// Returns the index up to which the peer has the log.
     fn holds(&self) -> u64;
 }
 
-/// What members say to each other, whichever protocol.
+/// Constructors for the messages that all protocols have.
 pub(crate) trait Body: Sized {
-    /// As a message of that ballot.
+    /// Wraps the body in a message of `ballot`.
     fn at(self, ballot: u64) -> crate::Message;
-    /// Asks the leader what a batch of reads must wait for.
+    /// Creates a read index request for a batch of reads.
     fn read_ask(batch: u64) -> Self;
-    /// The leader's answer; `None`: it does not lead.
+    /// Creates a read index response. `None` means that the sender is not the leader.
     fn read_answer(batch: u64, index: Option<u64>) -> Self;
-    /// The leader wants its follower to take over.
+    /// Creates a request to take over leadership.
     fn take_over() -> Self;
 }
 
-/// What makes a protocol. Those that take a member may change all of it.
+/// The protocol-specific behaviour. Functions that take a `&mut Member` may modify any part of it.
 pub(crate) trait Rules: Debug + Send + Sized {
     type Peer: Peer;
     type Lead: Debug + Send;
     type Body: Body;
-    /// The planted bug by which reads wait for nothing.
+    /// The name of the injected bug that skips the read barrier.
     const READS_UNGUARDED: &'static str;
 
-    /// The present term, round or epoch.
+    /// Returns the current term, round or epoch.
     fn ballot(&self) -> u64;
-    /// Whose quorums count.
+    /// Returns the membership used for quorums.
     fn members(&self) -> &Arc<Membership>;
-    /// The first index that is held.
+    /// Returns the first retained index.
     fn first(&self) -> u64;
-    /// The last index that is held.
+    /// Returns the last index of the log.
     fn last(&self) -> u64;
-    /// The last index that is known to be agreed on.
+    /// Returns the commit index.
     fn commit(&self) -> u64;
-    /// How far this node went in the present ballot (`pledge.rs`).
+    /// Returns this node's stage in the current ballot (`pledge.rs`).
     fn stage(&self) -> u8;
-    /// What a snapshot at an applied index stands for.
+    /// Returns the metadata for a snapshot at an applied index.
     fn boundary(&self, index: u64) -> Option<SnapshotMeta>;
 
-    /// Inputs that are none of [`Member`]'s own.
+    /// Handles the inputs that [`Member`] does not handle.
     fn take(m: &mut Member<Self>, input: Input);
-    /// What follows from the step's input.
+    /// Does the follow-up work after the step's input.
     fn settle(m: &mut Member<Self>);
-    /// Writes what has changed in this step, as one record, before what waits in `out`.
+    /// Writes this step's changes as one record, ahead of the pending outputs.
     fn write(m: &mut Member<Self>, out: &mut Outputs);
 
-    /// Stands for election, or asks whether it could win (`pre`).
+    /// Starts an election, or a pre-vote if `pre` is set.
     fn campaign(m: &mut Member<Self>, why: CampaignReason, pre: bool);
-    /// Whatever this node was, it follows or waits now.
+    /// Steps down to follower from any role.
     fn stand_down(m: &mut Member<Self>, why: Option<StandDownReason>);
-    /// More of this node's own is durable: it may have won what it stands for.
+    /// Recounts the votes after a local write became durable.
     fn count(m: &mut Member<Self>);
-    /// Drops what is durable in the state and more than slow peers may need.
+    /// Drops entries that are durable in the state machine and exceed the retention limits.
     fn compact(m: &mut Member<Self>);
-    /// Time has passed for one that leads, or is about to.
+    /// Handles a tick on a leader or prospective leader.
     fn tick_leader(m: &mut Member<Self>);
-    /// Time has passed for one that has no reason to stand for election yet.
+    /// Handles a tick on a non-leader that is not yet due to campaign.
     fn wait(_: &mut Member<Self>) {}
     /// The journal was read for a peer that wanted entries from an index on. A protocol that
     /// pushes entries sends them in [`Rules::settle`] and needs nothing here.
     fn backlog_read(_: &mut Member<Self>, _to: NodeId, _next: u64) {}
 
-    /// Whether an entry of this leader's own ballot is committed: before that nothing may be read.
+    /// Returns whether the leader has committed an entry in its ballot, which reads must wait for.
     fn is_ready(m: &Member<Self>) -> bool;
-    /// Starts a round: what answers it says that this leader was followed after now.
+    /// Starts a heartbeat round and returns its number. A response proves that the peer still
+    /// followed this leader after the round began.
     fn heartbeat(m: &mut Member<Self>, commit: u64) -> u64;
-    /// Whether `to` lacks nothing, so that it can take over.
+    /// Returns whether `to` has caught up and can take over.
     fn has_all(m: &Member<Self>, to: NodeId) -> bool;
 
-    /// Where the next proposal will be.
+    /// Returns the index of the next proposal.
     fn coming(m: &Member<Self>) -> u64 {
         m.own.last() + 1
     }
-    /// Cost of what is proposed and not committed.
+    /// Returns the accounted size of the uncommitted entries.
     fn open_bytes(m: &Member<Self>) -> u64;
-    /// Proposes what is to be at the next indexes.
+    /// Proposes entries at the next indexes.
     fn append(m: &mut Member<Self>, entries: Entries);
-    /// The membership to propose for a change.
+    /// Returns the membership to propose for a change.
     fn plan(m: &Member<Self>, change: &Change, has_context: bool) -> Result<Membership, Refusal>;
 
-    /// The leader, as far as this node knows.
+    /// Returns the leader, if known.
     fn leader(m: &Member<Self>) -> Option<NodeId> {
         m.watch.leader
     }
-    /// This node holds another one for the leader now, or none.
+    /// Handles a change or loss of the known leader.
     fn leader_changed(m: &mut Member<Self>, leader: Option<NodeId>) {
         m.refuse_asked_reads(match leader {
             Some(_) => Refusal::LeaderChanged,
@@ -192,24 +197,24 @@ pub(crate) trait Rules: Debug + Send + Sized {
         }
         m.settle_transfer(id);
     }
-    /// Whether this node counts, and so may stand for election.
+    /// Returns whether this node is a voter and may campaign.
     fn counts(m: &Member<Self>) -> bool {
         m.own.members().is_voter(m.id)
     }
-    /// Up to which index all is durable, when writes up to `last` are.
+    /// Returns the durable log index after the writes of entries up to `last` have completed.
     fn persisted(m: &Member<Self>, last: u64) -> u64 {
         m.persisted.max(last)
     }
 }
 
-/// A message of that ballot, to be sent once `after` is durable.
+/// Builds a message of `ballot` to send once `after` is durable.
 pub(crate) fn message_to(ballot: u64, to: NodeId, body: impl Body, after: WriteSeq) -> Output {
     Output::Send { to, message: body.at(ballot), after }
 }
 
 impl<R: Rules> Member<R> {
-    /// Starts from what an earlier life left: all up to `persisted` is durable, the log begins after
-    /// `start`, and the state has applied `applied`.
+    /// Creates a member from recovered state. The log begins after `start`, is durable up to
+    /// `persisted`, and is applied up to `applied`.
     pub fn new(
         id: NodeId,
         limits: Limits,
@@ -251,12 +256,12 @@ impl<R: Rules> Member<R> {
         self.out.push(Output::Event(event));
     }
 
-    /// Sends what belongs to the present ballot.
+    /// Sends a message in the current ballot.
     pub fn send(&mut self, to: NodeId, body: R::Body, after: WriteSeq) {
         self.out.push(message_to(self.own.ballot(), to, body, after));
     }
 
-    /// Ballot or vote have changed: this step's record holds them.
+    /// Marks the ballot and vote for inclusion in this step's record.
     pub fn hard_changed(&mut self) {
         self.hard_dirty = true;
         self.hard_seq = self.writes.coming();
@@ -267,22 +272,22 @@ impl<R: Rules> Member<R> {
         self.out.push(Output::Refused { ticket, why, leader });
     }
 
-    /// What a request that only a leader can take is answered elsewhere.
+    /// Returns the refusal that a non-leader gives to a leader-only request.
     pub fn not_leader(&self) -> Refusal {
         if R::leader(self).is_some() { Refusal::NotLeader } else { Refusal::NoLeader }
     }
 
-    /// Whether this node by itself is a quorum.
+    /// Returns whether this node alone is a quorum.
     pub fn alone(&self) -> bool {
         self.own.members().quorum(|id| id == self.id)
     }
 
-    /// This many milliseconds ago the oldest write began that is not durable yet.
+    /// Returns the age of the oldest pending write, in milliseconds.
     pub fn write_age(&self) -> u64 {
         self.writes.age(self.now)
     }
 
-    /// An input that this protocol does not know.
+    /// Reports a message that belongs to another protocol.
     pub fn foreign(&mut self, input: &Input) {
         if let Input::Receive { from, .. } = input {
             self.event(Event::BadMessage { from: *from, what: "of another protocol" });
@@ -295,7 +300,7 @@ impl<R: Rules> Member<R> {
         R::compact(self);
     }
 
-    /// Keeps the peers' backlogs in step with an input, before the protocol sees it.
+    /// Updates the peers' backlogs before the protocol sees an input.
     fn track_backlogs(&mut self, input: &Input) {
         match input {
             Input::Tick => {

@@ -1,11 +1,13 @@
-//! Linearizable reads: rounds of heartbeats that a quorum answers, leases, reads on followers.
+//! Linearizable reads: quorum heartbeat rounds, leases and follower reads.
 //!
-//! **Invariants** (besides those of `parts/reads.rs`)
-//! - A read waits until an entry of the leader's own ballot is committed.
-//! - An answer to a heartbeat says that its sender had promised nobody else anything when it arrived.
-//!   So if a quorum answers, no later ballot had decided anything before the round began.
-//! - A lease is never used while leadership is being handed over, nor in a ballot in which a handover
-//!   was begun: the successor's exemption may still be under way.
+//! **Invariants** (in addition to those of `parts/reads.rs`)
+//! - A read waits until the leader has committed an entry in its ballot.
+//! - A heartbeat response proves that the peer had made no newer promise when the heartbeat
+//!   arrived. So if a quorum responds, no later ballot had committed anything before the round
+//!   began.
+//! - A lease is never used during a leadership transfer, or later in a ballot in which the target
+//!   was told to take over: that message exempts the target from the lease and may still be in
+//!   flight.
 
 use super::{Body, Member, Peer, Rules};
 use crate::contract::{Output, Refusal, WriteSeq};
@@ -53,7 +55,7 @@ impl<R: Rules> Member<R> {
         }
     }
 
-    /// The newest round that a quorum has answered.
+    /// Returns the newest round that a quorum has acknowledged.
     fn answered_round(&self) -> u64 {
         let Some(lead) = &self.lead else { return 0 };
         self.own.members().quorum_value(|id| match id == self.id {
@@ -89,7 +91,7 @@ impl<R: Rules> Member<R> {
         }
     }
 
-    /// Asks the leader on behalf of the reads that wait here.
+    /// Requests a read index from the leader for the locally waiting reads.
     pub fn ask_reads(&mut self) {
         let Some(leader) = R::leader(self).filter(|&l| l != self.id) else { return };
         if let Some(batch) = self.asked.ask(self.now) {

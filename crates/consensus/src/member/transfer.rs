@@ -1,10 +1,11 @@
-//! Handing leadership over, asked for or because the own disk stalls.
+//! Leadership transfer, on request or after a local disk stall.
 //!
 //! **Invariants**
-//! - While it lasts no proposal is taken, so that the target can catch up; it ends after twice the
-//!   election time at the latest (a stalled leader then stands down; after one election time already).
-//! - Leases are void for the rest of the ballot once the target was told.
-//! - What is replicated counts for the target even where this node's own stalled journal lacks it.
+//! - Proposals are refused during a transfer, so that the target can catch up. A requested transfer
+//!   times out after two election timeouts. A transfer caused by a stall times out after one, and
+//!   the leader then steps down.
+//! - Once the target is told to take over, leases are invalid for the rest of the ballot.
+//! - Entries replicated to the target count even if the leader's stalled journal lacks them.
 
 use super::{Body, Member, Peer, Rules};
 use crate::contract::{Output, Refusal, Role, WriteSeq};
@@ -57,7 +58,7 @@ impl<R: Rules> Member<R> {
         self.event(Event::TransferStarted { to, why });
     }
 
-    /// The voter that holds most, among those heard lately.
+    /// Returns the most up-to-date of the recently active voters.
     pub fn best_successor(&self) -> Option<NodeId> {
         let lead = self.lead.as_ref()?;
         let voters = &self.own.members().voters;
@@ -66,7 +67,7 @@ impl<R: Rules> Member<R> {
         fit.max_by_key(|(id, p)| (p.holds(), Reverse(**id))).map(|(&id, _)| id)
     }
 
-    /// The own journal stalls: let somebody else lead.
+    /// Gives up leadership because the local journal is stalled.
     pub(super) fn flee_disk(&mut self) {
         if self.handover.is_some() {
             return;
@@ -77,7 +78,7 @@ impl<R: Rules> Member<R> {
         }
     }
 
-    /// Tells the target to take over once it has everything.
+    /// Tells the target to take over once it has caught up.
     pub fn drive_transfer(&mut self) {
         let Some(to) = self.handover.as_ref().filter(|h| !h.told).map(|h| h.to) else { return };
         if self.role != Role::Leader || !R::has_all(self, to) {
@@ -108,7 +109,7 @@ impl<R: Rules> Member<R> {
         }
     }
 
-    /// Somebody leads now; was it the one wanted?
+    /// Completes or fails a pending transfer now that the new leader is known.
     pub fn settle_transfer(&mut self, leader: NodeId) {
         let Some(h) = self.handover.take() else { return };
         if leader == h.to {

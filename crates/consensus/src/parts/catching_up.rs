@@ -25,22 +25,22 @@ use synod_base::{NodeId, Tick};
 /// A peer that makes no progress for this many election timeouts loses its backlog.
 const IDLE_ELECTIONS_MAX: u64 = 200;
 
-/// Where the entries after some index come from.
+/// The source of the entries after a given index.
 #[derive(Debug)]
 pub enum Source<'a> {
-    /// From the log in memory. If that lacks them, the peer needs a snapshot.
+    /// The in-memory log. If it lacks the entries, the peer needs a snapshot.
     Memory,
-    /// From this window of the journal, which knows that index and at least one more.
+    /// A window of the journal that covers the index and at least one more.
     Journal(&'a Log),
-    /// They are being read.
+    /// A journal read is in progress.
     Reading,
 }
 
-/// The backlogs of the peers that get, or got, a snapshot from this node.
+/// The backlogs of peers that are receiving, or have received, a snapshot from this node.
 #[derive(Debug, Default)]
 pub struct CatchingUp {
     peers: BTreeMap<NodeId, Backlog>,
-    /// What the driver was last asked to keep.
+    /// The index from which the driver was last asked to retain the journal.
     kept_from: Option<u64>,
 }
 
@@ -50,7 +50,7 @@ struct Backlog {
     floor_term: u64,
     /// The peer is known to need nothing up to here.
     reached: u64,
-    /// When it last made progress; `None` while its snapshot is under way.
+    /// The time of the peer's last progress, or `None` during the snapshot transfer.
     progressed: Option<Tick>,
     window: Log,
     /// The read in flight: its first index, and the index after which the peer wanted entries.
@@ -58,9 +58,10 @@ struct Backlog {
 }
 
 impl CatchingUp {
-    /// A snapshot is requested for `to` while the log starts after `start`, of `term`.
+    /// Starts a backlog when a snapshot is requested for `to`. The log starts after the entry
+    /// (`start`, `term`).
     pub fn begin(&mut self, to: NodeId, start: u64, term: u64) {
-        // A transfer that is under way goes on, and needs its older floor.
+        // A transfer in progress continues and needs its older floor.
         if self.peers.get(&to).is_some_and(|b| b.progressed.is_none()) {
             return;
         }
@@ -75,7 +76,7 @@ impl CatchingUp {
         self.peers.insert(to, backlog);
     }
 
-    /// The transfer to `to` has ended, with the peer at `installed` unless it failed.
+    /// Records the end of the transfer to `to`. `installed` is `None` if it failed.
     pub fn sent(&mut self, to: NodeId, installed: Option<u64>, now: Tick) {
         let Some(index) = installed else {
             self.peers.remove(&to);
@@ -92,8 +93,9 @@ impl CatchingUp {
         self.peers.clear();
     }
 
-    /// Notes what each peer `holds`, and ends the backlogs of those that are idle or have reached
-    /// `applied`. One that has merely reached the log in memory may be passed by the next compaction.
+    /// Records each peer's progress and ends the backlogs of peers that are idle or have reached
+    /// `applied`. Reaching the in-memory log is not enough, because the next compaction could
+    /// overtake the peer.
     pub fn tick(
         &mut self,
         now: Tick,
@@ -116,13 +118,13 @@ impl CatchingUp {
         });
     }
 
-    /// Whether the entries after `prev` may be read from the journal for `to`.
+    /// Returns whether the entries after `prev` may be read from the journal for `to`.
     pub fn covers(&self, to: NodeId, prev: u64) -> bool {
         self.peers.get(&to).is_some_and(|backlog| prev >= backlog.floor)
     }
 
-    /// Finds the entries after `prev` for `to`, and starts a read if that takes one. The log in
-    /// memory starts after `start`.
+    /// Locates the entries after `prev` for `to`, starting a journal read if needed. The in-memory
+    /// log starts after `start`.
     pub fn source(&mut self, to: NodeId, prev: u64, start: u64, out: &mut Outputs) -> Source<'_> {
         let Some(backlog) = self.peers.get_mut(&to).filter(|b| (b.floor..start).contains(&prev))
         else {
@@ -143,7 +145,8 @@ impl CatchingUp {
         Source::Reading
     }
 
-    /// Takes the answer to a read. If it succeeded, returns the next index that the peer wanted.
+    /// Handles the result of a journal read. On success, returns the next index that the peer
+    /// needs.
     pub fn read(&mut self, to: NodeId, from: u64, entries: Entries, now: Tick) -> Option<u64> {
         let backlog = self.peers.get_mut(&to)?;
         let (_, prev) = backlog.reading.filter(|(asked, _)| *asked == from)?;
@@ -165,7 +168,8 @@ impl CatchingUp {
     }
 }
 
-/// The window that replaces `old`; `None` unless `entries` are a piece of a log from `from` on.
+/// Returns the window that replaces `old`, or `None` unless `entries` are a valid log segment
+/// starting at `from`.
 fn next_window(old: &Log, from: u64, entries: Entries) -> Option<Log> {
     let first_term = entries.first().filter(|e| e.index == from)?.term;
     let (mut window, rest) = match from == old.last() + 1 {

@@ -1,4 +1,4 @@
-//! The bytes of entries and answers, in messages and records alike.
+//! Encoding helpers shared by messages and records.
 
 use crate::contract::{Entry, EntryKind};
 use crate::entries::Entries;
@@ -29,7 +29,7 @@ pub fn read_option(r: &mut Reader, what: &'static str) -> Result<Option<u64>, Ma
     Ok(some.then_some(value))
 }
 
-/// An entry without its index: that follows from its place.
+/// Encodes an entry without its index, which is implied by its position.
 pub fn put_entry(out: &mut Vec<u8>, e: &Entry) {
     let kind = match e.kind {
         EntryKind::Command => 0,
@@ -46,13 +46,13 @@ pub fn put_entry(out: &mut Vec<u8>, e: &Entry) {
     put_bytes(out, &e.data);
 }
 
-/// Entries that follow each other, with their count before them.
+/// Encodes consecutive entries, prefixed by their count.
 pub fn put_entries(out: &mut Vec<u8>, entries: &[Entry]) {
     put_varint(out, entries.len() as u64);
     entries.iter().for_each(|e| put_entry(out, e));
 }
 
-/// The bytes that [`put_entries`] puts: memory is asked for once.
+/// Returns the size that [`put_entries`] writes, for preallocation.
 pub fn entries_len(entries: &[Entry]) -> usize {
     let entry = |e: &Entry| varint_len(e.term) + 1 + varint_len(e.data.len() as u64) + e.data.len();
     varint_len(entries.len() as u64) + entries.iter().map(entry).sum::<usize>()
@@ -63,7 +63,7 @@ fn varint_len(v: u64) -> usize {
     (70 - (v | 1).leading_zeros() as usize) / 7
 }
 
-/// An entry at a known index.
+/// Decodes an entry whose index is known.
 pub fn read_entry(r: &mut Reader, index: u64) -> Result<Entry, Malformed> {
     let term = r.varint("entry term")?;
     let kind = match r.u8("entry kind")? {
@@ -75,7 +75,7 @@ pub fn read_entry(r: &mut Reader, index: u64) -> Result<Entry, Malformed> {
     Ok(Entry { index, term, kind, data: r.bytes("entry data")? })
 }
 
-/// Entries from `first` on; their count stands before them.
+/// Decodes count-prefixed entries that start at index `first`.
 pub fn read_entries(r: &mut Reader, first: u64) -> Result<Entries, Malformed> {
     let n = r.count("entry count")?;
     // An entry is at least three bytes, so a count cannot make this allocate
@@ -111,7 +111,7 @@ pub fn read_refusal(r: &mut Reader) -> Result<Option<VoteRefusal>, Malformed> {
     })
 }
 
-/// Shows where entries stand: `index:term`.
+/// Displays entries as `index:term`.
 pub struct Places<'a>(pub &'a [Entry]);
 
 impl fmt::Display for Places<'_> {

@@ -1,4 +1,4 @@
-//! The memberships of the retained log, and what may follow one.
+//! The membership history of the retained log, and validation of membership changes.
 
 use crate::config::{Change, Membership};
 use crate::contract::{Entry, EntryKind, Refusal};
@@ -22,7 +22,7 @@ impl History {
         *self = History::new(start, membership);
     }
 
-    /// Takes note of an entry; true if it is a configuration.
+    /// Records an entry if it is a configuration, and returns whether it was.
     pub fn note(&mut self, entry: &Entry) -> Result<bool, Malformed> {
         if entry.kind != EntryKind::Config {
             return Ok(false);
@@ -32,12 +32,12 @@ impl History {
         Ok(true)
     }
 
-    /// `membership` is in force from `index` on.
+    /// Records that `membership` takes effect at `index`.
     pub fn push(&mut self, index: u64, membership: Membership) {
         self.0.push_back((index, Arc::new(membership)));
     }
 
-    /// Forgets what is at or above `from`; true if there was any.
+    /// Removes the memberships at or above `from`, and returns whether there were any.
     pub fn truncate(&mut self, from: u64) -> bool {
         let before = self.0.len();
         while self.0.len() > 1 && self.index() >= from {
@@ -46,7 +46,7 @@ impl History {
         self.0.len() < before
     }
 
-    /// Forgets what is superseded at `upto`.
+    /// Removes the memberships that are superseded at `upto`.
     pub fn drop_to(&mut self, upto: u64) {
         while self.0.get(1).is_some_and(|(index, _)| *index <= upto) {
             self.0.pop_front();
@@ -57,12 +57,12 @@ impl History {
         &self.0[self.0.len() - 1].1
     }
 
-    /// From which index the current one is in force.
+    /// Returns the index at which the current membership took effect.
     pub fn index(&self) -> u64 {
         self.0[self.0.len() - 1].0
     }
 
-    /// The membership in force at `index` (at or above the log's start).
+    /// Returns the membership in effect at `index` (at or above the log's start).
     pub fn at(&self, index: u64) -> &Membership {
         let later = self.0.partition_point(|(i, _)| *i <= index);
         &self.0[later.max(1) - 1].1
@@ -70,8 +70,8 @@ impl History {
 }
 
 impl Membership {
-    /// The membership that `change` leads to, at once. An unchanged one is
-    /// wanted for its context only (a new address).
+    /// Returns the final membership after `change`. An empty change is valid only with a context,
+    /// such as a new address.
     pub(crate) fn with(&self, change: &Change, has_context: bool) -> Result<Membership, Refusal> {
         self.check(change)?;
         let mut next = self.clone();
@@ -112,7 +112,7 @@ impl Membership {
         Ok(())
     }
 
-    /// The event that shows it.
+    /// Returns the event that announces this membership.
     pub(crate) fn shown(&self, index: u64, fell_back: bool) -> Event {
         let list = |set: &BTreeSet<NodeId>| set.iter().copied().collect();
         Event::MembersChanged {
@@ -124,7 +124,7 @@ impl Membership {
         }
     }
 
-    /// All voters but `id`.
+    /// Returns all voters except `id`.
     pub(crate) fn voters_but(&self, id: NodeId) -> Vec<NodeId> {
         self.voters.union(&self.outgoing).copied().filter(|&other| other != id).collect()
     }

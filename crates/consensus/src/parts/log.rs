@@ -11,7 +11,7 @@ use crate::entries::{Entries, cost};
 use std::collections::VecDeque;
 use std::fmt;
 
-/// Fewer entries than this are rather copied than applied by themselves.
+/// Batches smaller than this are copied into a larger batch instead of being applied separately.
 pub const BATCH_MIN: u64 = 64;
 
 pub struct Log {
@@ -20,16 +20,16 @@ pub struct Log {
     start_sum: u64,
     last: u64,
     last_term: u64,
-    /// As they came: what is asked for is most often one of them, and shared.
+    /// The batches as appended. Most requests are for exactly one batch, which is shared without
+    /// copying.
     runs: VecDeque<Run>,
 }
 
-/// Entries that came together. Never empty.
+/// A batch of entries appended together. Never empty.
 struct Run {
     first: u64,
     entries: Entries,
-    /// Cost of all entries of the log up to the last one of these: sizes of
-    /// ranges without adding up all of them.
+    /// The cumulative size of the log through this run, for computing range sizes quickly.
     sum: u64,
 }
 
@@ -42,14 +42,14 @@ impl Run {
         self.first + self.entries.len() as u64 - 1
     }
 
-    /// Those with these indexes.
+    /// Returns the entries with indexes `from..=to`.
     fn part(&self, from: u64, to: u64) -> Entries {
         self.entries.part((from - self.first) as usize..(to + 1 - self.first) as usize)
     }
 }
 
-/// The first of `count` places from which on all are `later`, looked for from the end in
-/// growing steps: most is asked for soon after it came.
+/// Returns the first position in `0..count` from which `later` holds. Searches exponentially from
+/// the end, because most lookups are for recent entries.
 pub fn first_later(count: usize, later: impl Fn(usize) -> bool) -> usize {
     let (mut low, mut high, mut step) = (0, count, 1);
     while low < high {
@@ -72,8 +72,8 @@ pub fn first_later(count: usize, later: impl Fn(usize) -> bool) -> usize {
     high
 }
 
-/// How many of a batch may be taken with `open` bytes not committed yet: the
-/// first always, if there are none.
+/// Returns how many proposals fit within `max`, given `open` uncommitted bytes. The first always
+/// fits if nothing is uncommitted.
 pub fn fitting(batch: &[Proposal], mut open: u64, max: u64) -> usize {
     let fits = |p: &&Proposal| {
         let (before, cost) = (open, cost(p.data.len()));
@@ -109,7 +109,7 @@ impl Log {
         self.last_term
     }
 
-    /// The place of the run that holds `index`.
+    /// Returns the position of the run that contains `index`.
     fn place(&self, index: u64) -> Option<usize> {
         if index <= self.start || index > self.last {
             return None;
@@ -121,7 +121,7 @@ impl Log {
         self.place(index).map(|place| &self.runs[place])
     }
 
-    /// The term at `index`, if the log still or already knows it.
+    /// Returns the term at `index`, if it is within the log.
     pub fn term(&self, index: u64) -> Option<u64> {
         if index == self.last {
             return Some(self.last_term);
@@ -132,7 +132,7 @@ impl Log {
         self.run(index).map(|r| r.at(index).term)
     }
 
-    /// Puts them at the end.
+    /// Appends entries to the end of the log.
     pub fn append(&mut self, entries: Entries) {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return };
         assert_eq!(first.index, self.last + 1, "the log has no gaps");
@@ -144,7 +144,7 @@ impl Log {
         self.runs.push_back(Run { first: first.index, entries, sum });
     }
 
-    /// Removes `from` and all after it.
+    /// Removes the entries from `from` on.
     pub fn truncate(&mut self, from: u64) {
         assert!(from > self.start, "what is below the start is committed");
         let sum = self.sum(from - 1);
@@ -159,7 +159,7 @@ impl Log {
         self.last_term = end.unwrap_or(self.start_term);
     }
 
-    /// Removes all up to and including `upto`.
+    /// Removes the entries up to and including `upto`.
     pub fn drop_to(&mut self, upto: u64) {
         let Some(term) = self.term(upto) else { return };
         self.start_sum = self.sum(upto);
@@ -172,24 +172,24 @@ impl Log {
         (self.start, self.start_term) = (upto, term);
     }
 
-    /// Forgets everything; the log starts after `start`.
+    /// Clears the log, which then starts after `start`.
     pub fn reset(&mut self, start: u64, term: u64) {
         *self = Log::new(start, term);
     }
 
-    /// Cost of all up to and including `index`.
+    /// Returns the cumulative size up to and including `index`.
     fn sum(&self, index: u64) -> u64 {
         let Some(run) = self.run(index.min(self.last)) else { return self.start_sum };
         let after = (index.min(self.last) + 1 - run.first) as usize;
         run.sum - run.entries.cost_of(after..run.entries.len())
     }
 
-    /// Cost of the entries after `after` up to `upto`.
+    /// Returns the accounted size of the entries in `(after, upto]`.
     pub fn bytes(&self, after: u64, upto: u64) -> u64 {
         self.sum(upto).saturating_sub(self.sum(after))
     }
 
-    /// Entries from `from` to `to`, as many as `max` bytes allow, at least one.
+    /// Returns the entries in `from..=to`, limited to `max` bytes but at least one.
     pub fn entries(&self, from: u64, to: u64, max: u64) -> Entries {
         let to = to.min(self.last);
         let Some(place) = self.place(from).filter(|_| from <= to) else {
@@ -205,15 +205,15 @@ impl Log {
         runs.skip((from - run.first) as usize).take((end - from + 1) as usize).cloned().collect()
     }
 
-    /// Entries from `from` on up to `to` that can be applied as one batch: those
-    /// that came together, unless they are few.
+    /// Returns the next batch to apply from `from..=to`: the rest of the run, or the whole range if
+    /// that rest is small.
     pub fn batch(&self, from: u64, to: u64) -> Entries {
         let end = self.run(from).map_or(to, |run| run.last().min(to));
         let few = end + 1 - from < BATCH_MIN;
         self.entries(from, if few { to } else { end }, u64::MAX)
     }
 
-    /// The last entry within `max` bytes from `from` on, at least that one.
+    /// Returns the last index within `max` bytes from `from`, and at least `from`.
     fn end_of(&self, place: usize, from: u64, max: u64) -> u64 {
         let skipped = (from - self.runs[place].first) as usize;
         let rest = self.runs.range(place..).flat_map(|r| &r.entries).skip(skipped);
@@ -225,9 +225,9 @@ impl Log {
         from + (within.count() as u64).max(1) - 1
     }
 
-    /// The greatest index at or below `index` whose term is at most `term`, and
-    /// its term: the last place where two logs may agree, found without
-    /// stepping through a term entry by entry. Never below the start.
+    /// Returns the highest index at or below `index` whose term is at most `term`, and its term.
+    /// This is the last position at which two logs can match, found by binary search. Never below
+    /// the start.
     pub fn agree(&self, index: u64, term: u64) -> (u64, u64) {
         let runs = self.runs.partition_point(|r| r.entries[0].term <= term);
         let within = runs.checked_sub(1).map_or(self.start, |i| {
@@ -238,8 +238,8 @@ impl Log {
         (at, self.term(at).unwrap_or(self.start_term))
     }
 
-    /// How far the log should be dropped, if enough of it is durable in the state: in steps, since each
-    /// costs a record.
+    /// Returns the index to compact to, if compaction is due. Compacts in steps, because each costs
+    /// a journal record.
     pub fn spare(&self, durable: u64, limits: &Limits) -> Option<u64> {
         let (bytes, entries) =
             (limits.retained_bytes_max as u64, limits.retained_entries_max as u64);
@@ -249,8 +249,8 @@ impl Log {
         enough.then(|| self.droppable(durable, bytes, entries))
     }
 
-    /// How far the log may be dropped so that, of what is at or below
-    /// `durable`, no more than these amounts are kept.
+    /// Returns the index to compact to so that the retained entries up to `durable` fit both
+    /// limits.
     fn droppable(&self, durable: u64, bytes_max: u64, entries_max: u64) -> u64 {
         let durable = durable.min(self.last);
         if durable <= self.start {
@@ -261,7 +261,7 @@ impl Log {
         by_bytes.max(durable.saturating_sub(entries_max)).clamp(self.start, durable)
     }
 
-    /// The first index up to which the cost is at least `floor`.
+    /// Returns the first index at which the cumulative size reaches `floor`.
     fn reaching(&self, floor: u64) -> u64 {
         let place = self.runs.partition_point(|r| r.sum < floor);
         let Some(run) = self.runs.get(place) else { return self.last };
@@ -275,7 +275,7 @@ impl Log {
 }
 
 impl fmt::Debug for Log {
-    /// The entries, however they came: that changes nothing.
+    /// Prints the entries without their batching, which does not affect behaviour.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Log after {}:{} ", self.start, self.start_term)?;
         f.debug_list().entries(self.runs.iter().flat_map(|r| &r.entries)).finish()

@@ -1,4 +1,4 @@
-//! What the protocols share: mechanisms that agree on nothing by themselves.
+//! Building blocks shared by the protocols. They contain no consensus logic.
 //!
 //! **Must not know**: ballots, epochs, quorum rules, or any protocol.
 

@@ -1,4 +1,4 @@
-//! One campaign of this node: who said what.
+//! The vote tally of a campaign.
 
 use crate::config::Membership;
 use crate::event::VoteRefusal;
@@ -8,19 +8,19 @@ use synod_base::NodeId;
 /// A campaign for one ballot.
 #[derive(Debug)]
 pub struct Poll {
-    /// The ballot (Raft: term) that is wanted.
+    /// The requested ballot (Raft: term).
     pub term: u64,
     pub granted: BTreeSet<NodeId>,
     pub refused: BTreeMap<NodeId, VoteRefusal>,
 }
 
 impl Poll {
-    /// Begins with the own vote.
+    /// Starts a tally with the candidate's own vote.
     pub fn new(term: u64, id: NodeId) -> Poll {
         Poll { term, granted: BTreeSet::from([id]), refused: BTreeMap::new() }
     }
 
-    /// Takes note of an answer; a yes is never taken back.
+    /// Records a response. A granted vote is never revoked.
     pub fn note(&mut self, from: NodeId, refused: Option<VoteRefusal>) {
         match refused {
             None => {
@@ -38,8 +38,8 @@ impl Poll {
         members.quorum(|id| self.granted.contains(&id))
     }
 
-    /// Whether no answer still to come can win it. Nobody waits for that of
-    /// `gone`: it would turn a split vote into a full time-out.
+    /// Returns whether the campaign can no longer win. Expects no vote from the disconnected leader
+    /// `gone`, because waiting for it would turn a split vote into a full timeout.
     pub fn lost(&self, members: &Membership, gone: Option<NodeId>) -> bool {
         let may_come = |id| !self.refused.contains_key(&id) && gone != Some(id);
         !self.refused.is_empty() && !members.quorum(may_come)

@@ -1,21 +1,21 @@
-//! What a leader knows of one peer.
+//! The leader's replication progress for one peer.
 //!
 //! **Invariants**
 //! - `matched < next` (etcd-io/raft #149, raft-rs #557), asserted by every transition.
 //! - `matched` only grows, and only by an acknowledgement of this term.
-//! - What is in flight is bounded in messages and in bytes.
+//! - In-flight appends are bounded in number and in bytes.
 
 use std::collections::VecDeque;
 use synod_base::Tick;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Phase {
-    /// It is not known where the logs agree: one append at a time. The time is
-    /// when the next may go (a lost probe is repeated).
+    /// The match point is unknown, so appends go one at a time. A lost probe is retried at
+    /// `quiet_until`.
     Probe { quiet_until: Tick },
-    /// Appends flow without waiting.
+    /// Appends are pipelined.
     Replicate,
-    /// It needs a snapshot; nothing is sent until the stream ends.
+    /// The peer needs a snapshot. Nothing is sent until the transfer ends.
     Snapshot,
 }
 
@@ -33,18 +33,18 @@ pub struct Progress {
     phase: Phase,
     flights: VecDeque<Flight>,
     flight_bytes: u64,
-    /// It said itself that its log ends (or differs) before the retained one.
+    /// The peer reported that its log ends or diverges before the retained log.
     behind: bool,
-    /// When anything of this term was last heard from it.
+    /// The time of the peer's last message in this term.
     pub heard: Tick,
-    /// Highest heartbeat round that it answered.
+    /// The highest heartbeat round that the peer acknowledged.
     pub round: u64,
     /// Commit index last sent to it.
     pub commit_sent: u64,
 }
 
 impl Progress {
-    /// Optimistic: guesses that the peer has everything up to `last`.
+    /// Optimistically assumes that the peer has all entries up to `last`.
     pub fn new(last: u64, now: Tick) -> Progress {
         Progress {
             matched: 0,
@@ -90,7 +90,7 @@ impl Progress {
         }
     }
 
-    /// Entries up to `last` were sent.
+    /// Records that entries up to `last` were sent.
     pub fn sent(&mut self, last: u64, bytes: u64, now: Tick, probe_ms: u64) {
         match &mut self.phase {
             Phase::Probe { quiet_until } => *quiet_until = now.plus(probe_ms),
@@ -104,7 +104,7 @@ impl Progress {
         self.check();
     }
 
-    /// The peer holds everything up to `index`. True if that is news.
+    /// Records an acknowledgement up to `index`. Returns whether `matched` advanced.
     pub fn acknowledged(&mut self, index: u64, log_start: u64) -> bool {
         let news = index > self.matched;
         self.matched = self.matched.max(index);
@@ -123,9 +123,9 @@ impl Progress {
         news
     }
 
-    /// What it needs is not in the log. Before that costs a snapshot, it is
-    /// asked whether it holds the log's start: the guess may be older than
-    /// the compaction. False if it is known not to.
+    /// Probes at the log's start before resorting to a snapshot, because `next` may be a guess from
+    /// before the compaction. Returns false if the peer is known to be further behind or is not
+    /// being probed.
     pub fn try_start(&mut self, start: u64) -> bool {
         if self.behind || !matches!(self.phase, Phase::Probe { .. }) {
             return false;
@@ -141,8 +141,8 @@ impl Progress {
         self.clear();
     }
 
-    /// The peer refused an append after `rejected`; the logs may agree at
-    /// `agree`. False if the refusal is out of date.
+    /// Handles the rejection of an append after `rejected`, with the hint that the logs may match
+    /// at `agree`. Returns false if the rejection is stale.
     pub fn refused(&mut self, rejected: u64, agree: u64, log_start: u64) -> bool {
         if rejected <= self.matched {
             return false;
@@ -160,14 +160,14 @@ impl Progress {
         true
     }
 
-    /// Back to asking where the logs agree, from what is known to match.
+    /// Returns to probing, starting after `matched`.
     pub fn probe(&mut self, quiet_until: Tick) {
         self.phase = Phase::Probe { quiet_until };
         self.next = self.matched + 1;
         self.clear();
     }
 
-    /// The stream of a snapshot ended with the peer at `installed`.
+    /// Resumes probing after the peer installed a snapshot at `installed`.
     pub fn probe_after(&mut self, installed: u64) {
         self.probe(Tick(0));
         self.behind = false;
@@ -184,7 +184,7 @@ impl Progress {
         self.flight_bytes = 0;
     }
 
-    /// Whether the oldest append has waited for an answer for longer than `ms`.
+    /// Returns whether the oldest in-flight append is older than `ms`.
     pub fn overdue(&self, now: Tick, ms: u64) -> bool {
         self.flights.front().is_some_and(|f| now.since(f.sent) > ms)
     }

@@ -1,23 +1,23 @@
-//! Reads that wait for a barrier, on a leader and on those who ask it.
+//! Queues of reads that wait for a read index, on the leader and on followers.
 //!
 //! **Invariants**
-//! - Rounds grow; a node leads a ballot only once, so (ballot, round) names one
-//!   round. An answer to an earlier round never confirms a later read (etcd #20418).
-//! - A round confirms only reads that came before it began, at the commit index
-//!   of its beginning. At most one round is open.
-//! - A lease counts from when its round was *sent*.
+//! - Rounds increase and a node leads a ballot only once, so (ballot, round) is unique. A response
+//!   to an earlier round never confirms a later read (etcd #20418).
+//! - A round confirms only reads that arrived before it began, at the commit index of its start. At
+//!   most one round is open.
+//! - A lease starts when its round was *sent*.
 
 use crate::contract::Limits;
 use std::collections::{BTreeMap, VecDeque};
 use synod_base::{NodeId, Tick};
 
-/// Rounds whose sending time is remembered for the lease.
+/// The number of rounds whose send time is kept for the lease.
 const ROUNDS_REMEMBERED_MAX: usize = 64;
 
 /// Reads that share a barrier.
 #[derive(Debug, Default)]
 pub struct Batch {
-    /// This node's own.
+    /// Local reads.
     pub tickets: Vec<u64>,
     /// Followers' batches, the newest of each.
     pub peers: BTreeMap<NodeId, u64>,
@@ -43,7 +43,7 @@ pub struct LeaderReads {
     open: Option<Open>,
     round: u64,
     sent: VecDeque<(u64, Tick)>,
-    /// Not in this ballot any more.
+    /// Disables the lease for the rest of this ballot.
     pub lease_void: bool,
 }
 
@@ -57,12 +57,12 @@ impl LeaderReads {
         self.round
     }
 
-    /// The newest round.
+    /// Returns the newest round.
     pub fn round(&self) -> u64 {
         self.round
     }
 
-    /// Takes a read of this node's own, unless `max` of them wait.
+    /// Queues a local read. Returns false if `max` reads are already waiting.
     pub fn push(&mut self, ticket: u64, max: usize) -> bool {
         let open = self.open.as_ref().map_or(0, |o| o.batch.tickets.len());
         let room = self.waiting.tickets.len() + open < max;
@@ -72,34 +72,35 @@ impl LeaderReads {
         room
     }
 
-    /// A follower has one batch open; a repeated ask replaces the first.
+    /// Queues a follower's batch. Each follower has one outstanding batch, so a new request
+    /// replaces the old one.
     pub fn push_peer(&mut self, from: NodeId, batch: u64) {
         self.waiting.peers.insert(from, batch);
     }
 
-    /// Whether nobody waits for anything.
+    /// Returns whether no reads are waiting.
     pub fn is_idle(&self) -> bool {
         self.open.is_none() && self.waiting.is_empty()
     }
 
-    /// What waits for a round, if one may begin.
+    /// Takes the waiting reads, unless a round is already open.
     pub fn take(&mut self) -> Option<Batch> {
         let ready = self.open.is_none() && !self.waiting.is_empty();
         ready.then(|| std::mem::take(&mut self.waiting))
     }
 
-    /// `batch` waits for `round`, begun at commit index `index`.
+    /// Opens `round` for `batch` at commit index `index`.
     pub fn begin(&mut self, round: u64, index: u64, batch: Batch) {
         self.open = Some(Open { round, index, batch });
     }
 
-    /// The open round, if `confirmed` says so of its number, and its index.
+    /// Takes the open round's batch and read index if `confirmed` holds for the round.
     pub fn confirmed(&mut self, confirmed: impl Fn(u64) -> bool) -> Option<(Batch, u64)> {
         let open = self.open.take_if(|o| confirmed(o.round))?;
         Some((open.batch, open.index))
     }
 
-    /// Whether nobody else can lead yet, a quorum having answered `round`.
+    /// Returns whether the lease is valid, given that a quorum has acknowledged `round`.
     pub fn lease_holds(&self, round: u64, now: Tick, limits: &Limits) -> bool {
         let sent = self.sent.iter().rev().find(|(r, _)| *r <= round);
         let percent = 100u64.saturating_sub(limits.lease_drift_percent);
@@ -107,13 +108,13 @@ impl LeaderReads {
         limits.lease_reads && !self.lease_void && sent.is_some_and(|&(_, at)| now.since(at) < ms)
     }
 
-    /// All that still wait.
+    /// Returns all pending batches.
     pub fn into_batches(self) -> impl Iterator<Item = Batch> {
         self.open.map(|o| o.batch).into_iter().chain([self.waiting])
     }
 }
 
-/// Reads on a follower, which asks the leader.
+/// Reads on a follower, which requests the read index from the leader.
 #[derive(Debug, Default)]
 pub struct AskedReads {
     waiting: Vec<u64>,
@@ -129,12 +130,12 @@ struct Asked {
 }
 
 impl AskedReads {
-    /// Batches of this life count from `first`.
+    /// Creates a queue whose batch numbers count from `first`.
     pub fn new(first: u64) -> AskedReads {
         AskedReads { batch: first, ..AskedReads::default() }
     }
 
-    /// Takes a read, unless `max` of them wait.
+    /// Queues a read. Returns false if `max` reads are already waiting.
     pub fn push(&mut self, ticket: u64, max: usize) -> bool {
         let asked = self.asked.as_ref().map_or(0, |a| a.tickets.len());
         let room = self.waiting.len() + asked < max;
@@ -144,7 +145,7 @@ impl AskedReads {
         room
     }
 
-    /// A batch to ask the leader for, if there is something to ask.
+    /// Starts a batch and returns its number, if reads are waiting and no batch is outstanding.
     pub fn ask(&mut self, now: Tick) -> Option<u64> {
         if self.asked.is_some() || self.waiting.is_empty() {
             return None;
@@ -155,19 +156,19 @@ impl AskedReads {
         Some(self.batch)
     }
 
-    /// The batch to ask for again, if its answer is overdue.
+    /// Returns the outstanding batch if its response is overdue.
     pub fn retry(&mut self, now: Tick, patience_ms: u64) -> Option<u64> {
         let asked = self.asked.as_mut().filter(|a| now.since(a.at) >= patience_ms)?;
         asked.at = now;
         Some(asked.batch)
     }
 
-    /// The reads of `batch`, if it is the one that was asked for.
+    /// Takes the reads of `batch` if it is the outstanding batch.
     pub fn answered(&mut self, batch: u64) -> Option<Vec<u64>> {
         Some(self.asked.take_if(|a| a.batch == batch)?.tickets)
     }
 
-    /// All that wait.
+    /// Takes all pending reads.
     pub fn take(&mut self) -> Vec<u64> {
         let mut tickets = self.asked.take().map_or(Vec::new(), |a| a.tickets);
         tickets.append(&mut self.waiting);

@@ -1,4 +1,4 @@
-//! Why what an earlier life left is no start for another.
+//! Log recovery at startup, and its errors.
 
 use crate::contract::{Entry, SnapshotMeta};
 use crate::parts::history::History;
@@ -6,14 +6,14 @@ use crate::parts::log::Log;
 use std::fmt;
 use synod_base::codec::Malformed;
 
-/// Why a node cannot start from what it found.
+/// The reason why a node cannot start from its stored data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RecoverError {
     /// A record could not be read. Nothing was changed.
     Malformed {
         /// Its position among the records, from 0.
         record: usize,
-        /// What was wrong in it.
+        /// The decoding error.
         error: Malformed,
     },
     /// Entries between the boundary and the first one found are missing.
@@ -51,7 +51,7 @@ impl fmt::Display for RecoverError {
 
 impl std::error::Error for RecoverError {}
 
-/// The log and its memberships as an earlier life left them: what follows `start`.
+/// Rebuilds the log and the membership history from the entries after `start`.
 pub(crate) fn restored(
     start: SnapshotMeta,
     entries: Vec<Entry>,

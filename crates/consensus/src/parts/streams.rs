@@ -1,29 +1,29 @@
-//! Snapshots that are sent to whoever asks for what is no longer held, without
-//! leading it: at most one at a time to each, and after a failure not at once again.
+//! Throttles snapshots sent to peers that request compacted entries: one transfer per peer at a
+//! time, with exponential backoff after failures.
 //!
-//! Several members may offer theirs at once; the receiver takes one and refuses the
-//! others, so each failure makes the pause longer.
+//! Several members may offer a snapshot at once. The receiver accepts one and refuses the others.
 
 use std::collections::BTreeMap;
 use synod_base::{NodeId, Tick};
 
-/// The pause after a failure: an election time, doubled with each further one up to so much.
+/// The maximum backoff, in election timeouts. The backoff starts at one and doubles with each
+/// failure.
 const PAUSE_MAX: u64 = 8;
 
-/// The streams of one node.
+/// This node's snapshot transfers, by peer.
 #[derive(Debug, Default)]
 pub struct Streams(BTreeMap<NodeId, Stream>);
 
 #[derive(Debug)]
 struct Stream {
-    /// Until when no further one goes; `None` while it is under way.
+    /// The end of the backoff, or `None` during a transfer.
     quiet_until: Option<Tick>,
-    /// Failures in a row.
+    /// Consecutive failures.
     failed: u32,
 }
 
 impl Streams {
-    /// Whether one may go to `to` now; then it counts as under way.
+    /// Marks a transfer to `to` as started, if one is allowed now. Returns whether it is.
     pub fn begin(&mut self, to: NodeId, now: Tick) -> bool {
         let stream = self.0.entry(to).or_insert(Stream { quiet_until: Some(now), failed: 0 });
         let may = stream.quiet_until.is_some_and(|until| now >= until);
@@ -33,12 +33,12 @@ impl Streams {
         may
     }
 
-    /// One that may have been begun here has ended.
+    /// Records the end of a transfer, which need not have been started here.
     pub fn ended(&mut self, to: NodeId, installed: bool, now: Tick, election_ms: u64) {
         if installed {
             self.0.remove(&to);
         } else if let Some(stream) = self.0.get_mut(&to) {
-            // What made it fail is most likely still so.
+            // Back off, because the cause of the failure probably persists.
             let times = 1u64.checked_shl(stream.failed).map_or(PAUSE_MAX, |t| t.min(PAUSE_MAX));
             stream.quiet_until = Some(now.plus(election_ms * times));
             stream.failed = stream.failed.saturating_add(1);

@@ -1,4 +1,4 @@
-//! Whom a node holds for the leader, and how long it waits for a sign of life.
+//! Leader failure detection and the election timeout.
 
 use crate::contract::Limits;
 use synod_base::{NodeId, Rng, Tick};
@@ -6,9 +6,9 @@ use synod_base::{NodeId, Rng, Tick};
 /// Early retries of an election after the leader's connection dropped.
 const EAGER: u8 = 3;
 
-/// A silence of the leader counts half after so many ms.
+/// The half-life of a recorded leader silence, in milliseconds.
 const SILENCE_HALVES_MS: u64 = 30_000;
-/// How many times the election time a node waits at most (and as much again, by chance).
+/// The maximum adaptive timeout, in election timeouts. Jitter adds up to the same again.
 const PATIENCE_MAX: u64 = 4;
 
 /// One node's view of the leader.
@@ -17,17 +17,17 @@ pub struct Watch {
     pub leader: Option<NodeId>,
     /// When the leader was last heard; `None` if never in this ballot.
     pub heard: Option<Tick>,
-    /// The connection to the leader dropped since.
+    /// Whether the connection to the leader has dropped since then.
     pub dropped: bool,
-    /// The leader whose connection dropped: nobody waits for its vote.
+    /// The leader whose connection dropped. Campaigns do not wait for its vote.
     pub gone: Option<NodeId>,
     /// Early retries of the election that are left after a drop.
     pub eager: u8,
-    /// When to stand for election.
+    /// The election deadline.
     pub deadline: Tick,
     started: Tick,
-    /// The longest silence of a leader not long ago (ms, when it was noted): machines
-    /// that are short of time are silent now and then, and an election does not help them.
+    /// The longest recent leader silence (duration in ms, time recorded). Overloaded machines pause
+    /// occasionally, and an election does not help them.
     silence: (u64, Tick),
 }
 
@@ -45,7 +45,7 @@ impl Watch {
         }
     }
 
-    /// A silence that ended, or that this node took for the leader's end.
+    /// Records a leader silence that ended or caused a timeout.
     pub fn note_silence(&mut self, ms: u64, now: Tick) {
         if ms >= self.silence_now(now) {
             self.silence = (ms, now);
@@ -57,16 +57,15 @@ impl Watch {
         ms.checked_shr((now.since(noted) / SILENCE_HALVES_MS) as u32).unwrap_or(0)
     }
 
-    /// A full time-out, drawn anew: twice the silence that was heard of late, within
-    /// bounds (the idea of adaptive failure detectors; Chen, Toueg and Aguilera, DSN'00).
+    /// Resets the deadline to twice the recent silence, clamped, plus jitter (adaptive failure
+    /// detection; Chen, Toueg and Aguilera, DSN'00).
     pub fn draw(&mut self, now: Tick, limits: &Limits, rng: &mut Rng) {
         let least = limits.election_ms;
         let ms = (2 * self.silence_now(now)).clamp(least, PATIENCE_MAX * least);
         self.deadline = now.plus(ms + rng.below(ms));
     }
 
-    /// Whether a vote for another would disturb the leader that this node
-    /// follows (or, with leases, break what it promised).
+    /// Returns whether voting for another node would disrupt a live leader or violate its lease.
     pub fn alive(&self, now: Tick, limits: &Limits) -> bool {
         if limits.lease_reads {
             return self.bound(now, limits);
@@ -75,9 +74,8 @@ impl Watch {
         self.leader.is_some() && !self.dropped && self.heard.is_some_and(recent)
     }
 
-    /// Whether a leader may answer reads on the strength of what this node promised it:
-    /// then it neither votes for another nor stands itself (Raft thesis, 6.4.1), dropped
-    /// connection or not.
+    /// Returns whether a lease granted by this node may still be valid. If so, the node neither
+    /// votes nor campaigns (Raft thesis, 6.4.1), even if the connection dropped.
     pub fn bound(&self, now: Tick, limits: &Limits) -> bool {
         limits.lease_reads && now < self.bound_until(limits)
     }
@@ -87,12 +85,12 @@ impl Watch {
         self.heard.unwrap_or(self.started).plus(limits.election_ms)
     }
 
-    /// How long nothing was heard, in milliseconds.
+    /// Returns the time since the leader's last message, in milliseconds.
     pub fn silent_ms(&self, now: Tick) -> u64 {
         self.heard.map_or(u64::MAX, |t| now.since(t))
     }
 
-    /// True if that is news.
+    /// Sets the leader and returns whether it changed.
     pub fn set(&mut self, leader: Option<NodeId>, now: Tick) -> bool {
         if self.leader == leader {
             return false;
@@ -106,7 +104,7 @@ impl Watch {
         true
     }
 
-    /// The leader gave a sign of life.
+    /// Records a message from the leader.
     pub fn hear(&mut self, now: Tick) {
         if let Some(before) = self.heard {
             self.note_silence(now.since(before), now);
@@ -115,8 +113,7 @@ impl Watch {
         (self.dropped, self.gone) = (false, None);
     }
 
-    /// The connection to `peer` dropped: if it leads, there is no need to wait
-    /// for a full time-out.
+    /// Handles a dropped connection. If `peer` is the leader, shortens the election timeout.
     pub fn disconnected(&mut self, peer: NodeId, now: Tick, limits: &Limits, rng: &mut Rng) {
         if self.leader != Some(peer) || self.dropped {
             return;
@@ -129,9 +126,8 @@ impl Watch {
         self.deadline = self.deadline.min(early);
     }
 
-    /// A campaign was lost. After a split vote, or while others have yet to see
-    /// that the leader's connection dropped, a short wait costs less than a
-    /// full time-out.
+    /// Sets the deadline after a lost campaign. Retries early after a split vote, or while peers
+    /// have yet to notice the leader's disconnection.
     pub fn lost(&mut self, pre: bool, now: Tick, limits: &Limits, rng: &mut Rng) {
         if self.eager > 0 && (self.dropped || !pre) {
             self.eager -= 1;

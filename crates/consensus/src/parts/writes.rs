@@ -1,4 +1,4 @@
-//! Journal writes under way.
+//! Tracks pending journal writes.
 
 use crate::contract::WriteSeq;
 use std::collections::VecDeque;
@@ -7,47 +7,47 @@ use synod_base::Tick;
 #[derive(Debug)]
 struct Unfinished {
     seq: WriteSeq,
-    /// Entries up to here are durable with it; lowered by truncation.
+    /// The last log index that this write makes durable. Truncation lowers it.
     last: u64,
     since: Tick,
 }
 
-/// Numbers writes and knows which of them are durable.
+/// Assigns sequence numbers to writes and tracks which are durable.
 #[derive(Debug, Default)]
 pub struct Writes {
     minted: WriteSeq,
     done: WriteSeq,
     unfinished: VecDeque<Unfinished>,
-    /// The oldest one takes too long; kept by the protocol.
+    /// Whether the oldest write is stalled. Maintained by the protocol.
     pub stalled: bool,
 }
 
 impl Writes {
-    /// The number that this step's record will get.
+    /// Returns the sequence number that this step's record will get.
     pub fn coming(&self) -> WriteSeq {
         WriteSeq(self.minted.0 + 1)
     }
 
-    /// Every write up to this one is durable.
+    /// Returns the sequence number up to which all writes are durable.
     pub fn done(&self) -> WriteSeq {
         self.done
     }
 
-    /// A record is written that holds entries up to `last`.
+    /// Registers a write of entries up to `last` and returns its sequence number.
     pub fn mint(&mut self, last: u64, now: Tick) -> WriteSeq {
         self.minted = self.coming();
         self.unfinished.push_back(Unfinished { seq: self.minted, last, since: now });
         self.minted
     }
 
-    /// No write makes an entry above `last` durable any more.
+    /// Caps all pending writes at index `last`, after a truncation.
     pub fn cut(&mut self, last: u64) {
         for write in &mut self.unfinished {
             write.last = write.last.min(last);
         }
     }
 
-    /// Writes up to `seq` are durable: the last entry that became so with them.
+    /// Marks writes up to `seq` as durable and returns the last log index that they covered.
     pub fn finished(&mut self, seq: WriteSeq) -> u64 {
         self.done = self.done.max(seq.min(self.minted));
         let mut last = 0;
@@ -58,7 +58,7 @@ impl Writes {
         last
     }
 
-    /// Age of the oldest write that is not durable yet, in milliseconds.
+    /// Returns the age of the oldest pending write, in milliseconds.
     pub fn age(&self, now: Tick) -> u64 {
         self.unfinished.front().map_or(0, |w| now.since(w.since))
     }

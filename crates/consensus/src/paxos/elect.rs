@@ -1,16 +1,15 @@
-//! Phase 1: ballots, promises, the canvass before them, stickiness.
+//! Phase 1: pre-votes (canvass), ballots, promises and leader stickiness.
 //!
 //! **Invariants**
-//! - One promise a round, durable before it is told; a candidate counts its own
-//!   only when durable.
-//! - A voter that has recently heard from a leader refuses, unless the leader
-//!   itself asked the candidate to stand or *is* the candidate. To refuse a
-//!   promise is always safe.
-//! - A promise counts when the whole report behind it has arrived: all that was
-//!   accepted above the candidate's watermark. An acceptor that has dropped some
-//!   of it refuses and sends a snapshot instead.
-//! - What the candidate learns to be chosen may bring members that it did not
-//!   know; it needs a quorum of them too.
+//! - An acceptor makes one promise per round, durable before it is sent. A candidate counts its own
+//!   promise only when durable.
+//! - A voter that has recently heard from a leader refuses, unless that leader is transferring
+//!   leadership to the candidate or *is* the candidate. Refusing a promise is always safe.
+//! - A promise counts only when its whole report has arrived: every value accepted above the
+//!   candidate's commit watermark. An acceptor that has compacted some of these refuses and sends a
+//!   snapshot instead.
+//! - Chosen values that the candidate learns may add members. The candidate then also needs a
+//!   quorum of the new membership.
 
 use super::lead::Reign;
 use super::message::{Answer, Ask, Body, CHOSEN, Report};
@@ -24,7 +23,7 @@ use crate::parts::poll::Poll;
 use synod_base::{NodeId, planted};
 
 impl Member<Paxos> {
-    /// Asks for promises, or whether they would be given (`pre`).
+    /// Requests promises, or pre-votes if `pre` is set.
     pub(super) fn campaign(&mut self, why: CampaignReason, pre: bool) {
         self.draw_deadline();
         let round = self.own.round + 1;
@@ -51,12 +50,12 @@ impl Member<Paxos> {
         let ask = Ask { round, commit: self.own.slots.commit(), transfer };
         match self.role {
             Role::PreCandidate => self.send(to, Body::Canvass(ask), WriteSeq(0)),
-            // Only once the own promise is durable: a ballot is never used twice.
+            // Wait until the local promise is durable, so that a ballot is never reused.
             _ => self.send(to, Body::Prepare(ask), self.hard_seq),
         }
     }
 
-    /// Whether this node would promise `from`, but for promises already given.
+    /// Checks whether this node would promise `from`, ignoring promises already made.
     fn judge(&mut self, from: NodeId, ask: &Ask) -> Result<(), VoteRefusal> {
         if !ask.transfer && self.leader_alive() && self.watch.leader != Some(from) {
             return Err(VoteRefusal::LeaderAlive);
@@ -64,8 +63,7 @@ impl Member<Paxos> {
         self.judge_place(from, ask.commit + 1)
     }
 
-    /// Whether all from `next` on is still held here. If not, what `from` must
-    /// learn is gone: it needs the state.
+    /// Checks that the slots from `next` on are retained. If not, sends `from` a snapshot.
     fn judge_place(&mut self, from: NodeId, next: u64) -> Result<(), VoteRefusal> {
         let first = self.own.slots.start() + 1;
         if next >= first {
@@ -118,7 +116,7 @@ impl Member<Paxos> {
         self.send(from, Body::Promise(report), self.hard_seq);
     }
 
-    /// What was accepted from `from` on, as far as one message holds it.
+    /// Returns the accepted values from slot `from` on that fit in one message.
     fn report(&self, from: u64) -> Report {
         let max = self.limits.append_bytes_max as u64;
         let (held, next) = self.own.slots.range(from, self.own.slots.last(), max);
@@ -131,7 +129,7 @@ impl Member<Paxos> {
             return;
         }
         if let Err(why) = self.judge_place(from, slot) {
-            // Dropped since the report began: what it brought so far is not all.
+            // Slots were compacted since the report began, so it cannot be completed.
             let round = self.own.round;
             self.event(Event::VoteRefused { to: from, term: round, pre: false, why });
             let answer = Answer { round, refused: Some(why) };
@@ -155,8 +153,8 @@ impl Member<Paxos> {
         let Some(why) = answer.refused.filter(|_| answer.round == self.own.round) else { return };
         self.own.recovery.reporting.remove(&from);
         if let Some(lead) = self.lead.as_mut().filter(|l| l.own.first.is_none()) {
-            // Without a quorum of the members that came to light since there is
-            // no going on in this round: another may be free in the next.
+            // This round cannot continue without a quorum of the newly discovered members. The next
+            // round may succeed.
             lead.own.refused.insert(from);
             let Reign { promised, refused, .. } = &lead.own;
             if !self.own.members.quorum(|id| promised.contains(&id) || !refused.contains(&id)) {
@@ -173,14 +171,14 @@ impl Member<Paxos> {
         }
     }
 
-    /// A part of what a promise brings.
+    /// Handles one part of a promise's report.
     pub(super) fn on_report(&mut self, from: NodeId, report: Report, promise: bool) {
         let recovering = self.lead.as_ref().is_some_and(|l| l.own.first.is_none());
         if self.own.poll.is_none() && !recovering {
             return;
         }
-        // A later part without the promise itself would leave a gap; a repeated
-        // promise would begin anew.
+        // A continuation without the promise would leave a gap, and a duplicate promise would
+        // restart the report.
         let at = self.own.recovery.reporting.get(&from).copied();
         let goes_on = at.is_some() && at == report.accepted.first().map(|(_, e)| e.index);
         if promise == at.is_some() || (!promise && !goes_on) {
@@ -240,7 +238,7 @@ impl Member<Paxos> {
         }
     }
 
-    /// The campaign cannot win: wait for the next chance.
+    /// Abandons a campaign that cannot win and schedules the next.
     fn lose(&mut self) {
         let Some(poll) = self.own.poll.take() else { return };
         let pre = self.role == Role::PreCandidate;
@@ -251,8 +249,8 @@ impl Member<Paxos> {
         self.event(Event::CampaignLost { term: poll.term, pre, refused });
     }
 
-    /// Follows `round`, led by `leader` if known. Whatever this node was, it is
-    /// no more; `why` is told if that was leader or candidate.
+    /// Becomes a follower in `round`, of `leader` if known. Reports `why` if this node was a leader
+    /// or candidate.
     pub(super) fn follow(
         &mut self,
         round: u64,

@@ -1,12 +1,11 @@
-//! Phase 2 on a leader: proposals, acknowledgements, what is chosen.
+//! Phase 2 on the leader: proposals, acknowledgements and choosing values.
 //!
 //! **Invariants**
-//! - A slot is proposed only while it is within the window, and only when a
-//!   quorum of those who choose it has promised.
-//! - A slot is chosen by a quorum of the voters of *its* membership, in any
-//!   order; this node counts only when its own write is durable.
-//! - What was sent and not answered is sent again after half an election time.
-//!   A peer that is too far behind is left out: it fetches what it missed.
+//! - A slot is proposed only within the window, and only after a quorum of its voters has promised.
+//! - A slot is chosen by a quorum of *its* membership, in any order. The leader counts itself only
+//!   when its local write is durable.
+//! - Unacknowledged values are resent after half an election timeout. A peer that is too far behind
+//!   is skipped and fetches the missed values.
 
 use super::message::Body;
 use super::ranges::Ranges;
@@ -22,33 +21,33 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use synod_base::{NodeId, Tick, planted};
 
-/// What Multi-Paxos adds to a leader, from the end of phase 1 on.
+/// Multi-Paxos leader state, created at the end of phase 1.
 #[derive(Debug)]
 pub(crate) struct Reign {
-    /// The first slot of its own; `None` while it proposes again what it found.
+    /// The leader's first new slot, or `None` during recovery.
     pub first: Option<u64>,
     /// The next slot to propose.
     pub next: u64,
-    /// No-ops go out up to here.
+    /// The last slot to fill with no-ops.
     fill_to: u64,
-    /// Nothing is recovered beyond this slot before it is chosen.
+    /// Recovery does not continue past this slot until it is chosen.
     pub barrier: u64,
-    /// Who takes nothing of an earlier ballot any more.
+    /// The members that have promised this ballot.
     pub promised: BTreeSet<NodeId>,
-    /// Who would not promise that.
+    /// The members that refused to promise.
     pub refused: BTreeSet<NodeId>,
     /// When recovery last made progress.
     pub went_on: Tick,
-    /// All slots from the commit up to here are accepted here, durably.
+    /// The slots from the commit index up to this one are durably accepted locally.
     here: u64,
-    /// Cost of what is proposed and not known to be chosen.
+    /// The accounted size of proposed values not yet known to be chosen.
     open_bytes: u64,
     waiting_bytes: u64,
-    /// Own rows that the window does not let out yet.
+    /// Batches waiting for room in the window.
     waiting: VecDeque<Entries>,
 }
 
-/// A message of values that is not answered.
+/// An unacknowledged `Accept` message.
 #[derive(Debug)]
 struct Flight {
     last: u64,
@@ -56,18 +55,18 @@ struct Flight {
     sent: Tick,
 }
 
-/// What a leader knows of one peer.
+/// The leader's state for one peer.
 #[derive(Debug)]
 pub(crate) struct Peer {
-    /// When anything of this round was last heard from it.
+    /// The time of the peer's last message in this round.
     pub heard: Tick,
-    /// Highest beat that it answered.
+    /// The highest heartbeat that the peer acknowledged.
     pub beat: u64,
-    /// Everything up to here is chosen and durable there.
+    /// All slots up to this one are chosen and durable on the peer.
     pub reached: u64,
     /// The next slot to send.
     next: u64,
-    /// What it has accepted in this round, beyond the commit.
+    /// The slots beyond the commit index that the peer has accepted in this round.
     accepted: Ranges,
     flights: VecDeque<Flight>,
     flight_bytes: u64,
@@ -88,9 +87,8 @@ impl Peer {
         }
     }
 
-    /// Ends the flights whose values it is known to have accepted, or to need
-    /// no more: what follows `commit` without a hole. The others are sent again
-    /// when the oldest is overdue.
+    /// Removes the in-flight messages whose slots are committed, or accepted contiguously after
+    /// `commit`. The rest are resent when the oldest times out.
     fn land(&mut self, commit: u64) {
         let upto = self.accepted.reach(commit + 1);
         while let Some(flight) = self.flights.pop_front_if(|f| f.last <= upto) {
@@ -98,7 +96,7 @@ impl Peer {
         }
     }
 
-    /// What is in flight is most likely lost.
+    /// Treats all in-flight messages as lost.
     fn send_again(&mut self) {
         self.flights.clear();
         (self.flight_bytes, self.next) = (0, 0);
@@ -136,35 +134,35 @@ impl Reign {
         }
     }
 
-    /// Whether a quorum of these members has promised.
+    /// Returns whether a quorum of `members` has promised.
     pub fn is_promised(&self, members: &Membership) -> bool {
         planted("paxos: leads without a quorum of promises")
             || members.quorum(|id| self.promised.contains(&id))
     }
 
-    /// Whether all that was proposed is chosen, and nothing waits to be.
+    /// Returns whether all proposals are chosen and none are queued.
     pub fn is_idle(&self, commit: u64) -> bool {
         self.next <= commit + 1 && self.waiting.is_empty()
     }
 
-    /// What the window does not let out yet.
+    /// Returns the entries waiting for room in the window.
     pub fn waiting(&self) -> impl Iterator<Item = &Entry> {
         self.waiting.iter().flatten()
     }
 
-    /// The slot of the next entry of its own.
+    /// Returns the slot of the next new proposal.
     pub fn coming(&self) -> u64 {
         self.waiting.back().and_then(|row| row.last()).map_or(self.next, |e| e.index + 1)
     }
 
-    /// Cost of what is proposed and not known to be chosen.
+    /// Returns the accounted size of the queued and unchosen proposals.
     pub fn open_bytes(&self) -> u64 {
         self.open_bytes + self.waiting_bytes
     }
 }
 
 impl Lead<Paxos> {
-    /// Whether the peer has accepted that slot in this round.
+    /// Returns whether the peer has accepted `slot` in this round.
     pub fn has_accepted(&self, peer: NodeId, slot: u64) -> bool {
         self.peers.get(&peer).is_some_and(|p| p.accepted.reach(slot) >= slot)
     }
@@ -177,14 +175,15 @@ impl Lead<Paxos> {
         self.moved = true;
     }
 
-    /// What was in flight to a peer goes again.
+    /// Schedules the peer's in-flight messages for resending.
     pub fn disconnected(&mut self, peer: NodeId) {
         if let Some(p) = self.peers.get_mut(&peer) {
             p.send_again();
         }
     }
 
-    /// Starts a beat: what answers it says that this leader was followed after now.
+    /// Starts a heartbeat round. A response proves that the peer still followed this leader after
+    /// the round began.
     pub fn heartbeat(&mut self, round: u64, now: Tick, commit: u64, out: &mut Vec<Output>) -> u64 {
         let beat = self.reads.new_round(now);
         for (&to, p) in &mut self.peers {
@@ -195,14 +194,13 @@ impl Lead<Paxos> {
     }
 }
 
-/// Whether this configuration has other voters.
+/// Returns whether the configuration entry changes the voters.
 fn changes_voters(entry: &Entry, voters: &BTreeSet<NodeId>) -> bool {
     Membership::decode_entry(entry.data.clone()).is_ok_and(|(m, _)| m.voters != *voters)
 }
 
 impl Member<Paxos> {
-    /// Puts a row of this leader's own in the queue for the window. A
-    /// configuration is a row by itself.
+    /// Queues a batch until the window has room. A configuration entry is always its own batch.
     pub(super) fn queue(&mut self, row: Entries) {
         let bytes = row.cost();
         if let Some(lead) = &mut self.lead {
@@ -211,13 +209,13 @@ impl Member<Paxos> {
         }
     }
 
-    /// Accepts values here and opens their slots; `send_accepts` tells the others.
+    /// Accepts values locally and opens their slots. `send_accepts` sends them to the peers.
     pub(super) fn put_forward(&mut self, row: Entries) {
         let Some(first) = row.first().map(|e| e.index) else { return };
         let chosen = first <= self.own.slots.commit();
         if chosen || self.own.slots.get(first).is_some_and(|s| s.chosen) {
-            // Learnt from a report: nothing is open about it. What is proposed
-            // again comes one by one, and nothing is chosen behind that.
+            // A report showed that this slot is already chosen. Recovery re-proposes one slot at a
+            // time, and no later slot is chosen.
             assert_eq!(row.len(), 1, "nobody knows an own value to be chosen yet");
             return self.advance();
         }
@@ -228,8 +226,7 @@ impl Member<Paxos> {
         lead.moved = true;
     }
 
-    /// These slots are known to be chosen now: those among them that are open
-    /// are so no more.
+    /// Subtracts newly chosen slots from the uncommitted bytes.
     pub(super) fn close(&mut self, slots: RangeInclusive<u64>) {
         let Some(lead) = &mut self.lead else { return };
         for run in self.own.slots.runs(slots.clone()).filter(|r| r.is_open(self.own.round)) {
@@ -237,7 +234,7 @@ impl Member<Paxos> {
         }
     }
 
-    /// A snapshot brought everything up to `index`.
+    /// Updates the leader state after a snapshot up to `index` was installed.
     pub(super) fn skip_to(&mut self, index: u64) {
         let (round, commit) = (self.own.round, self.own.slots.commit());
         let Some(lead) = &mut self.lead else { return };
@@ -254,7 +251,7 @@ impl Member<Paxos> {
             let commit = self.own.slots.commit();
             let Some(lead) = self.lead.as_ref().filter(|l| l.own.first.is_some()) else { return };
             let slot = lead.own.next;
-            // A change of the voters soon counts.
+            // Fill with no-ops so that a voter change takes effect promptly.
             let fill_to = lead.own.fill_to.max(self.own.eras.last_from());
             if lead.own.waiting.is_empty() && slot > fill_to {
                 return;
@@ -264,7 +261,7 @@ impl Member<Paxos> {
             if slot > commit + WINDOW || !promised || !self.may_begin(slot) {
                 return;
             }
-            // A row of slots that the same voters choose.
+            // A batch must not span two memberships.
             let end = (commit + WINDOW).min(self.own.eras.end_of(slot));
             let noop = |index| {
                 let (term, kind) = (self.own.round, EntryKind::Noop);
@@ -291,8 +288,7 @@ impl Member<Paxos> {
         }
     }
 
-    /// Sends each peer the open slots that it was not sent yet, as far as its
-    /// window allows.
+    /// Sends each peer its unsent open slots, within the in-flight limits.
     pub(super) fn send_accepts(&mut self) {
         let (commit, round) = (self.own.slots.commit(), self.own.round);
         let (messages_max, bytes_max) =
@@ -305,7 +301,7 @@ impl Member<Paxos> {
                 if full && !p.flights.is_empty() {
                     break;
                 }
-                // A message names only its first slot: a row without a gap.
+                // A message names only its first slot, so the batch must be contiguous.
                 let row_end = self.own.slots.reach(first, end, |r| r.is_open(round));
                 let max = self.limits.append_bytes_max as u64;
                 let entries = self.own.slots.row(first, row_end, max);
@@ -333,7 +329,7 @@ impl Member<Paxos> {
         }
     }
 
-    /// Open slots go out again to those who do not answer for them.
+    /// Schedules open slots for resending to peers that have not acknowledged them in time.
     fn repeat_accepts(&mut self) {
         let (now, patience) = (self.now, self.limits.election_ms / 2);
         let Some(lead) = &mut self.lead else { return };
@@ -377,13 +373,11 @@ impl Member<Paxos> {
         lead.moved = true;
     }
 
-    /// Goes on over the slots that a quorum of their voters has accepted.
+    /// Advances the commit index over the slots that a quorum of their voters has accepted.
     ///
-    /// Each voter has accepted an unbroken row of slots from the commit on; the
-    /// least of a quorum's ends is such that all slots up to it were accepted by
-    /// all of that quorum, so they are chosen. What some accepted behind a hole
-    /// counts as soon as the hole is chosen, by whichever quorum: then the rows
-    /// are looked at again from there.
+    /// Each voter has accepted a contiguous range after the commit index. Slots up to the shortest
+    /// range of a quorum are chosen. Acceptances beyond a hole count once any quorum has chosen the
+    /// hole, so the loop recomputes the ranges from the new commit index.
     pub(super) fn choose(&mut self) {
         let moved = self.lead.as_mut().is_some_and(|l| std::mem::take(&mut l.moved));
         if !moved {
@@ -401,7 +395,7 @@ impl Member<Paxos> {
                 true => lead.own.here,
                 false => lead.peers.get(&id).map_or(0, |p| p.accepted.reach(from)),
             });
-            // Behind that slot others choose.
+            // Later slots have different voters.
             let reached = reached.min(self.own.eras.end_of(from)).min(lead.own.next - 1);
             if reached < from {
                 break;
@@ -416,8 +410,8 @@ impl Member<Paxos> {
         }
     }
 
-    /// With nothing under way to carry it, a new watermark goes by itself, so
-    /// that followers apply at once (reads on them wait for it).
+    /// Sends a new commit watermark separately if no message is in flight, so that followers apply
+    /// promptly. Follower reads wait for it.
     pub(super) fn tell_commit(&mut self) {
         let commit = self.own.slots.commit();
         let Some(lead) = &mut self.lead else { return };
@@ -435,8 +429,7 @@ impl Member<Paxos> {
     }
 }
 
-/// The next slot up to `end` that is open and that the peer neither accepted nor
-/// is being sent.
+/// Returns the next open slot up to `end` that the peer has not accepted and that is not in flight.
 fn next_open(slots: &Slots, p: &Peer, end: u64, round: u64) -> Option<u64> {
     let mut slot = p.next.max(slots.commit() + 1);
     while slot <= end {

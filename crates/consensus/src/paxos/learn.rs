@@ -1,12 +1,12 @@
-//! Acceptors and learners: phase 2 on followers, the watermark, catching up.
+//! Acceptors and learners: phase 2 on followers, the commit watermark and catch-up.
 //!
 //! **Invariants**
-//! - What is accepted is durable before it is told.
-//! - The leader's watermark says of a slot only that the *leader's* value is
-//!   chosen: that is the one held here if it was accepted in the leader's round.
-//!   Anything else is fetched from it.
-//! - What is known to be chosen is held in a ballot no earlier than it was chosen in.
-//! - One fetch is under way at a time.
+//! - An accepted value is durable before it is acknowledged.
+//! - The leader's watermark says only that the *leader's* value for a slot is chosen. The local
+//!   value is that value if it was accepted in the leader's round. Other values are fetched from
+//!   the leader.
+//! - A value known to be chosen is stored with a ballot no lower than the one that chose it.
+//! - At most one fetch is in progress.
 
 use super::message::Body;
 use super::slots::{Held, Run};
@@ -18,14 +18,14 @@ use crate::member::Member;
 use crate::parts::catching_up::Source;
 use synod_base::{NodeId, Tick, planted};
 
-/// What this node lacks.
+/// The state of fetching missing chosen values.
 #[derive(Debug, Default)]
 pub(super) struct Fetching {
-    /// The highest watermark that the leader of this round told.
+    /// The highest watermark received from the leader of this round.
     pub told: u64,
-    /// When the leader was last asked for what was chosen.
+    /// The time of the last fetch attempt.
     asked: Option<Tick>,
-    /// The watermark as of the last look.
+    /// The local commit index at the last check.
     seen: u64,
 }
 
@@ -49,8 +49,8 @@ impl Member<Paxos> {
         }
     }
 
-    /// Accepts what is not held yet in this round; the write that makes all of
-    /// it durable.
+    /// Accepts the values not yet accepted in this round. Returns the write that makes all of them
+    /// durable.
     fn take(&mut self, entries: &Entries) -> WriteSeq {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return WriteSeq(0);
@@ -73,12 +73,12 @@ impl Member<Paxos> {
         self.own.slots.runs(first..=last).map(|run| run.seq).max().unwrap_or(WriteSeq(0))
     }
 
-    /// Everything up to here is chosen and durable here.
+    /// Returns the slot up to which all values are chosen and locally durable.
     pub(super) fn reached(&self) -> u64 {
         self.emitted.max(self.own.slots.start())
     }
 
-    /// The leader says that all up to `commit` is chosen.
+    /// Handles the leader's commit watermark.
     pub(super) fn learn_commit(&mut self, commit: u64) {
         self.own.fetching.told = self.own.fetching.told.max(commit);
         let any = planted("paxos: a watermark covers what an earlier ballot accepted");
@@ -92,7 +92,7 @@ impl Member<Paxos> {
         }
     }
 
-    /// Takes a value that is known to be chosen.
+    /// Stores a value that is known to be chosen.
     pub(super) fn learn(&mut self, entry: Entry) {
         let slot = entry.index;
         let commit = self.own.slots.commit();
@@ -109,7 +109,7 @@ impl Member<Paxos> {
         }
     }
 
-    /// Goes on over what is chosen.
+    /// Advances the commit index over contiguous chosen slots.
     pub(super) fn advance(&mut self) {
         while let Some(run) = self.own.slots.run(self.own.slots.commit() + 1).filter(|r| r.chosen) {
             self.pass(run.last());
@@ -117,7 +117,7 @@ impl Member<Paxos> {
         self.refresh_members();
     }
 
-    /// All up to `upto` is chosen.
+    /// Commits all slots up to `upto`.
     pub(super) fn pass(&mut self, upto: u64) {
         let slots = self.own.slots.commit() + 1..=upto;
         self.close(slots.clone());
@@ -136,7 +136,7 @@ impl Member<Paxos> {
         self.send(from, body, self.hard_seq);
     }
 
-    /// What has been missing since the last look is most likely lost.
+    /// Fetches missing values if the commit index has not advanced since the last check.
     pub(super) fn tick_fetch(&mut self) {
         let Some(leader) = self.watch.leader.filter(|&l| l != self.id) else { return };
         let commit = self.own.slots.commit();
@@ -160,14 +160,14 @@ impl Member<Paxos> {
         }
         let (start, commit) = (self.own.slots.start(), self.own.slots.commit());
         let max = self.limits.append_bytes_max as u64;
-        // Slot 0 asks for the state itself.
+        // Slot 0 requests a snapshot.
         let source = match slot.checked_sub(1) {
             Some(prev) => self.catching_up.source(from, prev, start, &mut self.out),
             None => Source::Memory,
         };
         let entries = match source {
             Source::Journal(window) => window.entries(slot, window.last(), max),
-            // It is answered when the read ends.
+            // The response is sent when the journal read completes.
             Source::Reading => return,
             Source::Memory if slot <= start => {
                 let why = SnapshotReason::BelowLog { next: slot, first: start + 1 };

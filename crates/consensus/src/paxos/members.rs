@@ -1,20 +1,18 @@
-//! Who belongs to the cell (Lamport 2001, section 3: the window; "Paxos Made
-//! Live", section 5).
+//! Membership changes (Lamport 2001, section 3: the window; "Paxos Made Live", section 5).
 //!
 //! **Invariants**
-//! - Only what is chosen changes the membership. New voters count from
-//!   [`WINDOW`] slots after the entry that brings them: whoever may propose a
-//!   slot knows who chooses it, since all but the last `WINDOW` are chosen.
-//!   Learners come and go at once.
-//! - Until a slot of the new voters is chosen the membership is shown as joint: a
-//!   slot is chosen by the voters that count for it, but a promise, a beat or a
-//!   lease needs a quorum of both. A change starts only when no other is under way.
-//! - No slot of the new voters is proposed before a quorum of them knows all that
-//!   the old ones have chosen: these may then leave without taking it along.
-//! - A leader fills the window with no-ops, which go out with the change itself,
-//!   so that it counts at once.
-//! - A leader that is left out goes when a quorum of the new voters knows that
-//!   they count, not before.
+//! - Only chosen entries change the membership. New voters take effect [`WINDOW`] slots after their
+//!   entry. A proposer therefore knows a slot's voters, since all but the last `WINDOW` slots are
+//!   chosen. Learner changes take effect immediately.
+//! - The membership is joint until a slot of the new voters is chosen. Each slot is chosen by its
+//!   own voters, but a promise, heartbeat or lease needs a quorum of both sets. Only one change is
+//!   in progress at a time.
+//! - No slot of the new voters is proposed until a quorum of them knows every value that the old
+//!   voters chose, so the old voters can leave without data loss.
+//! - The leader fills the window with no-ops, sent together with the change, so that the change
+//!   takes effect promptly.
+//! - A removed leader steps down only after a quorum of the new voters knows that the change has
+//!   taken effect.
 
 use super::message::Body;
 use super::{Paxos, WINDOW};
@@ -32,15 +30,15 @@ pub(super) struct Eras(VecDeque<Era>);
 
 #[derive(Debug)]
 struct Era {
-    /// The slot whose entry brought it.
+    /// The slot of the configuration entry.
     slot: u64,
-    /// Its voters choose from this slot on. Grows with `slot`.
+    /// The first slot that these voters choose. Increases with `slot`.
     from: u64,
     membership: Membership,
 }
 
 impl Eras {
-    /// Those that a snapshot brings.
+    /// Creates the history from snapshot metadata.
     pub fn new(meta: &SnapshotMeta) -> Eras {
         let mut first = Era { slot: 0, from: 0, membership: meta.membership.clone() };
         if meta.joint_until == 0 {
@@ -53,12 +51,12 @@ impl Eras {
         Eras(VecDeque::from([first, second]))
     }
 
-    /// Takes note of a chosen entry, and all before it.
+    /// Records a configuration entry. The entry and all earlier ones must be chosen.
     pub fn note(&mut self, entry: &Entry) {
         if entry.kind != EntryKind::Config {
             return;
         }
-        // Whoever accepted it has read it already.
+        // The entry was validated when it was accepted.
         let Ok((membership, _)) = Membership::decode_entry(entry.data.clone()) else { return };
         let slot = entry.index;
         let same = membership.voters == self.0[self.0.len() - 1].membership.voters;
@@ -66,30 +64,30 @@ impl Eras {
         self.0.push_back(Era { slot, from, membership });
     }
 
-    /// Whose voters choose `slot`.
+    /// Returns the membership whose voters choose `slot`.
     pub fn at(&self, slot: u64) -> &Membership {
         let later = self.0.partition_point(|e| e.from <= slot);
         &self.0[later.max(1) - 1].membership
     }
 
-    /// The last slot that is chosen by the voters who choose `slot`.
+    /// Returns the last slot that has the same membership as `slot`.
     pub fn end_of(&self, slot: u64) -> u64 {
         let later = self.0.partition_point(|e| e.from <= slot);
         self.0.get(later.max(1)).map_or(u64::MAX, |e| e.from - 1)
     }
 
-    /// From which slot on the newest voters choose.
+    /// Returns the first slot that the newest voters choose.
     pub fn last_from(&self) -> u64 {
         self.0[self.0.len() - 1].from
     }
 
-    /// The slot that brought the newest membership.
+    /// Returns the slot of the newest configuration entry.
     fn last_slot(&self) -> u64 {
         self.0[self.0.len() - 1].slot
     }
 
-    /// The membership after `index`, and up to which slot its outgoing voters
-    /// choose (0: it has none).
+    /// Returns the membership after `index`, and the last slot that its outgoing voters choose (0
+    /// if it has none).
     pub fn after(&self, index: u64) -> (Membership, u64) {
         let later = self.0.partition_point(|e| e.slot <= index);
         let newest = &self.0[later.max(1) - 1];
@@ -101,13 +99,13 @@ impl Eras {
         (membership, newest.from - 1)
     }
 
-    /// Whether this member began with nothing: it needs a snapshot, since nobody
-    /// else can tell it the voters before the first change that it would learn of.
+    /// Returns whether this member started empty. It then needs a snapshot, because the log does
+    /// not show who the voters were before its first configuration entry.
     pub fn is_blank(&self) -> bool {
         self.0[0].membership.voters.is_empty()
     }
 
-    /// Forgets what no slot after `upto` needs.
+    /// Drops the memberships that no slot after `upto` needs.
     pub fn drop_to(&mut self, upto: u64) {
         while self.0.get(1).is_some_and(|e| e.from <= upto) {
             self.0.pop_front();
@@ -116,16 +114,15 @@ impl Eras {
 }
 
 impl Member<Paxos> {
-    /// Whoever counts now, after what was chosen.
+    /// Recomputes the effective membership from the chosen entries.
     pub(super) fn refresh_members(&mut self) {
         if !self.own.members.is_joint() && self.own.members_of == self.own.eras.last_slot() {
             return;
         }
-        // Whoever holds a slot of the new voters knows that the old ones have
-        // chosen all of theirs, and that a quorum of the new ones holds that (in
-        // ballots no earlier than it was chosen in): it needs the old ones no more,
-        // even if it forgot in a crash how much of it was chosen. A leader says so
-        // only when such a slot is chosen: others must know it too.
+        // Holding a slot of the new voters proves that all slots of the old voters are chosen, and
+        // that a quorum of the new voters stores them (with ballots no lower than the choosing
+        // ones). Such a node no longer needs the old voters, even if a crash lost its commit index.
+        // A leader waits until such a slot is chosen, because the others must know too.
         let (mut index, from) = (self.own.slots.commit(), self.own.eras.last_from());
         if self.lead.is_none() && self.own.slots.last() >= from {
             index = index.max(from);
@@ -148,7 +145,7 @@ impl Member<Paxos> {
         self.event(event);
     }
 
-    /// The membership to propose for `change`.
+    /// Returns the membership to propose for `change`.
     pub(super) fn plan(&self, change: &Change, has_context: bool) -> Result<Membership, Refusal> {
         let Some(lead) = self.lead.as_ref().filter(|l| l.own.first.is_some()) else {
             return Err(self.not_leader());
@@ -172,20 +169,20 @@ impl Member<Paxos> {
         Ok(next)
     }
 
-    /// Whether a slot of this leader's own is chosen, and all before it.
+    /// Returns whether the leader's first new slot is committed.
     pub(super) fn own_chosen(&self) -> bool {
         let first = self.lead.as_ref().and_then(|l| l.own.first);
         first.is_some_and(|first| self.own.slots.commit() >= first)
     }
 
-    /// Up to which slot a member is known to know what is chosen.
+    /// Returns the slot up to which a member is known to have learned the chosen values.
     fn reached_by(&self, id: NodeId) -> u64 {
         let peer = self.lead.as_ref().and_then(|l| l.peers.get(&id));
         if id == self.id { self.reached() } else { peer.map_or(0, |p| p.reached) }
     }
 
-    /// Whether `slot` may be proposed: the first ones of new voters wait for
-    /// these to know what the old ones chose.
+    /// Returns whether `slot` may be proposed. The new voters' first slots wait until a quorum of
+    /// them has learned what the old voters chose.
     pub(super) fn may_begin(&self, slot: u64) -> bool {
         let from = self.own.eras.last_from();
         slot < from
@@ -193,7 +190,7 @@ impl Member<Paxos> {
             || self.own.eras.at(slot).quorum(|id| self.reached_by(id) >= from - 1)
     }
 
-    /// Whether a learner is heard and at most a window behind.
+    /// Returns whether a learner is active and at most one window behind.
     fn in_sync(&self, id: NodeId) -> bool {
         let Some(p) = self.lead.as_ref().and_then(|l| l.peers.get(&id)) else { return false };
         self.now.since(p.heard) < self.limits.election_ms
@@ -202,8 +199,8 @@ impl Member<Paxos> {
             && p.reached + WINDOW >= self.own.slots.commit()
     }
 
-    /// A leader that is no voter any more goes once that counts, and lets the
-    /// best voter start at once, so that nobody has to miss it first.
+    /// Steps down once this leader's removal has taken effect. Tells the best successor to campaign
+    /// immediately, which avoids an election timeout.
     pub(super) fn leave_if_removed(&mut self) {
         let counted = |from| self.own.members.quorum(|id| self.reached_by(id) >= from);
         if self.lead.is_none()

@@ -1,10 +1,10 @@
-//! Multi-Paxos' messages and their bytes.
+//! Multi-Paxos messages and their wire format.
 //!
 //! **Invariants**
-//! - Every message carries its sender's current round; answers to a canvass or
-//!   a prepare also echo the round that was asked for.
-//! - Entries of one message follow its first slot without a gap; those of a
-//!   report name their slot and ballot each.
+//! - Every message carries its sender's current round. Responses to a canvass or prepare also echo
+//!   the requested round.
+//! - A message's entries are contiguous from its first slot, except in a report, where each has its
+//!   own slot and ballot.
 //! - Decoding never panics and shares the buffer.
 
 use crate::contract::Entry;
@@ -26,31 +26,31 @@ pub const CHOSEN: u64 = u64::MAX;
 pub struct Message {
     /// The sender's current round.
     pub round: u64,
-    /// What it says.
+    /// The payload.
     pub body: Body,
 }
 
-/// What a message says.
+/// The payload of a message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Body {
-    /// Would you promise? Changes nothing.
+    /// A pre-vote request. Changes no state.
     Canvass(Ask),
-    /// The answer to a canvass.
+    /// The response to a pre-vote request.
     CanvassAnswer(Answer),
-    /// Promise to take nothing of an earlier ballot, and report (phase 1a).
+    /// Requests a promise to reject earlier ballots, and a report of accepted values (phase 1a).
     Prepare(Ask),
-    /// No promise.
+    /// Refuses a promise.
     NoPromise(Answer),
     /// The promise, with the first part of the report (phase 1b).
     Promise(Report),
-    /// The report goes on at this slot, please.
+    /// Requests the next part of a report.
     More {
         /// The slot.
         from: u64,
     },
     /// A later part of a report.
     Report(Report),
-    /// Accept these values (phase 2a).
+    /// Requests acceptance of values (phase 2a).
     Accept {
         /// All slots up to here are chosen.
         commit: u64,
@@ -68,12 +68,12 @@ pub enum Body {
         /// Everything up to here is chosen and durable at the sender.
         reached: u64,
     },
-    /// What was chosen from this slot on?
+    /// Requests the chosen values from a slot on.
     Fetch {
         /// The slot.
         from: u64,
     },
-    /// These were chosen.
+    /// Chosen values, in response to `Fetch`.
     Chosen {
         /// All slots up to here are chosen.
         commit: u64,
@@ -82,70 +82,70 @@ pub enum Body {
         /// The values.
         entries: Entries,
     },
-    /// I lead.
+    /// The leader's heartbeat.
     Heartbeat {
         /// All slots up to here are chosen.
         commit: u64,
-        /// Round of questions of this ballot, growing.
+        /// The heartbeat number, increasing within a ballot.
         beat: u64,
     },
-    /// The receiver followed the sender when the heartbeat arrived.
+    /// Confirms that the follower still followed the leader when the heartbeat arrived.
     HeartbeatAnswer {
-        /// The beat.
+        /// The heartbeat number.
         beat: u64,
         /// Everything up to here is chosen and durable at the sender.
         reached: u64,
     },
-    /// All slots up to here are chosen; wants no answer.
+    /// Announces the commit watermark. Has no response.
     Committed {
         /// The slot.
         commit: u64,
     },
-    /// From which slot may a read that arrived before now be answered?
+    /// A read index request.
     ReadAsk {
-        /// The asker's batch of reads.
+        /// The follower's batch number.
         batch: u64,
     },
-    /// The answer, or `None`: not from here.
+    /// A read index response.
     ReadAnswer {
-        /// The asker's batch.
+        /// The follower's batch number.
         batch: u64,
-        /// What must be applied before the reads are answered.
+        /// The read index, or `None` if the sender is not the leader.
         index: Option<u64>,
     },
-    /// Stand for election now.
+    /// Tells the receiver to campaign immediately.
     TimeoutNow,
-    /// Your round is over; mine is in the header.
+    /// Tells the receiver that its round is stale. The header carries the current round.
     OldRound,
 }
 
-/// What a candidate says of itself.
+/// A candidate's request for a promise or pre-vote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Ask {
-    /// The round it wants to lead.
+    /// The requested round.
     pub round: u64,
-    /// It knows what was chosen up to here.
+    /// The candidate's commit watermark.
     pub commit: u64,
-    /// The leader itself asked it to stand, so a living leader is no reason to refuse.
+    /// Whether this is a leadership transfer, which overrides leader stickiness.
     pub transfer: bool,
 }
 
-/// What an acceptor says to a candidate.
+/// An acceptor's response to a candidate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Answer {
-    /// The round that was asked for.
+    /// The requested round.
     pub round: u64,
-    /// Why not.
+    /// The reason for refusing, or `None` if granted.
     pub refused: Option<VoteRefusal>,
 }
 
-/// What an acceptor has accepted.
+/// One part of an acceptor's report of accepted values.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Report {
     /// Accepted values in order of their slots, each with its ballot ([`CHOSEN`] if that
     /// is known).
     pub accepted: Vec<(u64, Entry)>,
-    /// Where the report goes on, if it does.
+    /// The slot at which the report continues, if it is incomplete.
     pub next: Option<u64>,
 }
 
@@ -154,7 +154,7 @@ fn put_report(out: &mut Vec<u8>, report: &Report) {
     put_accepted(out, &report.accepted);
 }
 
-/// Values with slot and ballot each.
+/// Encodes each value with its slot and ballot.
 fn put_accepted(out: &mut Vec<u8>, accepted: &[(u64, Entry)]) {
     put_varint(out, accepted.len() as u64);
     for (ballot, e) in accepted {
@@ -165,7 +165,7 @@ fn put_accepted(out: &mut Vec<u8>, accepted: &[(u64, Entry)]) {
 
 fn read_accepted(r: &mut Reader) -> Result<Vec<(u64, Entry)>, Malformed> {
     let n = r.count("value count")?;
-    // A value is at least five bytes: no count makes this allocate much more.
+    // A value takes at least five bytes, which bounds the allocation for a bogus count.
     let mut accepted = Vec::with_capacity(n.min(r.remaining() / 5));
     for _ in 0..n {
         let (slot, ballot) = (r.varint("slot")?, r.varint("ballot")?);
@@ -190,7 +190,7 @@ fn read_answer(r: &mut Reader) -> Result<Answer, Malformed> {
     Ok(Answer { round: r.varint("asked round")?, refused: read_refusal(r)? })
 }
 
-/// Commit, first slot, entries.
+/// Decodes the commit watermark, the first slot and the entries.
 fn read_batch(r: &mut Reader) -> Result<(u64, u64, Entries), Malformed> {
     let (commit, first) = (r.varint("commit")?, r.varint("first slot")?);
     Ok((commit, first, read_entries(r, first)?))

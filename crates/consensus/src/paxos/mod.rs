@@ -1,28 +1,25 @@
-//! Multi-Paxos (Lamport, "Paxos Made Simple", 2001; van Renesse and
-//! Altinbuken, "Paxos Made Moderately Complex", CSUR'15; Chandra, Griesemer and
-//! Redstone, "Paxos Made Live", PODC'07).
+//! Multi-Paxos (Lamport, "Paxos Made Simple", 2001; van Renesse and Altinbuken, "Paxos Made
+//! Moderately Complex", CSUR'15; Chandra, Griesemer and Redstone, "Paxos Made Live", PODC'07).
 //!
-//! A node is proposer, acceptor and learner in one. A candidate asks with a
-//! ballot for promises and for what was accepted (phase 1, `elect.rs`), proposes
-//! that again and fills holes with no-ops (`recover.rs`), and then leads: values
-//! go out without phase 1, are accepted and chosen in any order (`lead.rs`), and
-//! are applied in the order of their slots (`learn.rs`).
+//! Each node is a proposer, acceptor and learner. A candidate requests promises and accepted values
+//! for its ballot (phase 1, `elect.rs`), re-proposes those values and fills holes with no-ops
+//! (`recover.rs`). As leader it then skips phase 1. Values are accepted and chosen in any order
+//! (`lead.rs`), and applied in slot order (`learn.rs`).
 //!
-//! **Ballots** are (round, node). An acceptor promises once a round, so a round
-//! has one leader and names its ballot; the contract's `term` is the round.
+//! **Ballots** are (round, node). An acceptor promises once per round, so a round has one leader
+//! and identifies its ballot. The interface's `term` is the round.
 //!
 //! **Invariants**
-//! - A promise and what is accepted are durable before they are told. A leader
-//!   counts itself for a slot only when its own write is durable.
-//! - A value that is proposed again keeps the ballot in which it was *first*
-//!   proposed ([`Entry::term`]); a filled hole takes that of the slot before it.
-//!   These never decrease with the slots: where what was accepted says
-//!   otherwise, the one accepted in the earlier ballot cannot have been chosen
-//!   (`recover.rs`), and is dropped.
-//! - A commit watermark covers only slots that this node accepted in the
-//!   watermark's ballot; what it accepted earlier is fetched again.
-//! - At most [`WINDOW`] slots are open. A change of the voters in slot `i` counts
-//!   from slot `i + WINDOW` on (`members.rs`).
+//! - Promises and accepted values are durable before they are acknowledged. A leader counts itself
+//!   for a slot only when its local write is durable.
+//! - A re-proposed value keeps the ballot in which it was *first* proposed ([`Entry::term`]), and a
+//!   filled hole takes that of the previous slot. These ballots never decrease with the slot. If
+//!   two accepted values violate this order, the one accepted in the earlier ballot cannot have
+//!   been chosen (`recover.rs`) and is dropped.
+//! - A commit watermark covers only slots that this node accepted in the watermark's ballot. Values
+//!   accepted earlier are fetched again.
+//! - At most [`WINDOW`] slots are open. A voter change in slot `i` takes effect at slot `i +
+//!   WINDOW` (`members.rs`).
 //!
 //! **Must not know**: other protocols.
 
@@ -62,36 +59,36 @@ use slots::{Run, Slots};
 use std::sync::Arc;
 use synod_base::{NodeId, Tick, planted};
 
-/// Most slots that are open at once: Lamport's alpha.
+/// The maximum number of open slots (Lamport's alpha).
 pub const WINDOW: u64 = 1_024;
 
-/// An acceptor takes nothing further ahead of what it knows to be chosen: what
-/// it holds beyond a hole is bounded.
+/// The furthest that an acceptor accepts beyond its commit index. Bounds the values stored after a
+/// hole.
 const AHEAD_MAX: u64 = 4 * WINDOW;
 
-/// What only Multi-Paxos has.
+/// Multi-Paxos-specific member state.
 #[derive(Debug)]
 pub(crate) struct Paxos {
-    // What is durable, or on its way to be.
+    // Persistent state; writes may still be pending.
     round: u64,
     promised: Option<NodeId>,
     slots: Slots,
-    /// Memberships of what is chosen, each with the slot from which it counts.
+    /// The chosen memberships, each with the slot at which it takes effect.
     eras: Eras,
-    /// Who counts for slots that are not chosen yet (`members.rs`).
+    /// The effective membership for unchosen slots (`members.rs`).
     members: Arc<Membership>,
-    /// The slot that brought them.
+    /// The slot of its configuration entry.
     members_of: u64,
 
     dirty: Dirty,
     poll: Option<Poll>,
     fetching: Fetching,
     recovery: Recovery,
-    /// When voters were last asked (again) for a promise.
+    /// The time at which promise requests were last resent.
     asked_again: Tick,
 }
 
-/// What the record of this step must hold, besides round and promise.
+/// The changes to include in this step's record, besides the round and promise.
 #[derive(Debug, Default)]
 struct Dirty {
     slots: Ranges,
@@ -99,7 +96,7 @@ struct Dirty {
 }
 
 impl Dirty {
-    /// Keeps the memory.
+    /// Clears the changes but keeps the allocation.
     fn clear(&mut self) {
         self.boundary = false;
         self.slots.drop_to(u64::MAX);
@@ -107,9 +104,9 @@ impl Dirty {
 }
 
 impl Paxos {
-    /// A member that starts from what an earlier life left (for a fresh cell:
-    /// a [`SnapshotMeta`] with the first membership). All of it counts as
-    /// durable. The error names what was recovered and does not fit.
+    /// Starts a member from recovered state, all of which is treated as durable. A new cell passes
+    /// a [`SnapshotMeta`] with the initial membership. Fails if the recovered state is
+    /// inconsistent.
     pub fn start(
         id: NodeId,
         limits: Limits,
@@ -148,7 +145,7 @@ impl Paxos {
 }
 
 impl Member<Paxos> {
-    /// Accepts values in the present round; chosen if that is known.
+    /// Accepts values in the current round, optionally marking them as chosen.
     fn accept(&mut self, entries: Entries, chosen: bool) {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return };
         let (first, last) = (first.index, last.index);
@@ -157,7 +154,7 @@ impl Member<Paxos> {
         self.own.slots.put(Run { first, entries, ballot, seq, chosen });
     }
 
-    /// The last slot of the unbroken row from `from` to `to` that is durable.
+    /// Returns the end of the contiguous durable prefix of `from..=to`.
     fn durable_upto(&self, from: u64, to: u64) -> u64 {
         let done = self.writes.done();
         self.own.slots.reach(from, to, |run| run.seq <= done)
@@ -201,8 +198,8 @@ impl Member<Paxos> {
         }
         let Message { round, body } = message;
         match body {
-            // Neither changes the round by itself: what is refused for a living
-            // leader must not disturb it.
+            // Neither message advances the round automatically, so a refused request cannot disrupt
+            // a live leader.
             Body::Canvass(ask) => return self.on_canvass(from, ask),
             Body::Prepare(ask) => return self.on_prepare(from, round, ask),
             _ => {}
@@ -228,7 +225,7 @@ impl Member<Paxos> {
             self.follow(round, None, Some(StandDownReason::LaterTerm { from }));
         }
         if round < self.own.round {
-            // Its sender may be a leader that a partition left behind.
+            // The sender may be a stale leader that was partitioned.
             if from_leader || matches!(body, Body::ReadAsk { .. } | Body::Fetch { .. }) {
                 self.send(from, Body::OldRound, self.hard_seq);
             }
@@ -237,7 +234,7 @@ impl Member<Paxos> {
         self.receive_current(from, body, from_leader);
     }
 
-    /// A message of the present round.
+    /// Handles a message of the current round.
     fn receive_current(&mut self, from: NodeId, body: Body, from_leader: bool) {
         if from_leader {
             if self.lead.is_some() || self.watch.leader.is_some_and(|l| l != from) {
@@ -275,7 +272,7 @@ impl Member<Paxos> {
         }
     }
 
-    /// What follows from the step's input.
+    /// Does the follow-up work after the step's input.
     fn settle(&mut self) {
         if self.lead.is_some() {
             self.choose();
@@ -304,7 +301,7 @@ impl Member<Paxos> {
     }
 }
 
-/// Whether an entry is one that a leader of `round` can have sent.
+/// Checks that a leader of `round` could have sent this entry.
 fn check(entry: &Entry, round: u64) -> Result<(), &'static str> {
     if entry.term > round {
         return Err("values of a ballot to come");
@@ -411,7 +408,7 @@ impl Rules for Paxos {
         lead.heartbeat(m.own.round, m.now, commit, &mut m.out)
     }
 
-    /// Multi-Paxos needs nobody to be up to date; a target that is makes it short.
+    /// Multi-Paxos does not require an up-to-date target, but one shortens recovery.
     fn has_all(m: &Member<Paxos>, to: NodeId) -> bool {
         let (commit, Some(lead)) = (m.own.slots.commit(), &m.lead) else { return false };
         lead.own.is_idle(commit) && lead.peers.get(&to).is_some_and(|p| p.reached >= commit)
@@ -425,7 +422,7 @@ impl Rules for Paxos {
         m.lead.as_ref().map_or(0, |l| l.own.open_bytes())
     }
 
-    /// They go out when the window lets them (`drive_proposals`).
+    /// Queues the entries until the window has room (`drive_proposals`).
     fn append(m: &mut Member<Paxos>, entries: Entries) {
         m.queue(entries);
     }

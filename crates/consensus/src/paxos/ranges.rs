@@ -1,7 +1,7 @@
-//! Sets of slots: what a peer has accepted, what is to be written.
+//! Sets of slots, such as those accepted by a peer or waiting to be written.
 
-/// Slots as ranges in order, neither touching nor overlapping: as long as
-/// messages keep their order it is one.
+/// Sorted, disjoint, non-adjacent slot ranges. There is only one range as long as messages arrive
+/// in order.
 #[derive(Debug, Default)]
 pub(super) struct Ranges(Vec<(u64, u64)>);
 
@@ -17,8 +17,7 @@ impl Ranges {
         self.0.drain(from + 1..to);
     }
 
-    /// The last slot of the unbroken row that begins with `from`; the one
-    /// before `from` if that is not there.
+    /// Returns the last slot of the range that contains `from`, or `from - 1` if there is none.
     pub fn reach(&self, from: u64) -> u64 {
         let range = self.0.iter().find(|r| r.1 >= from).filter(|r| r.0 <= from);
         range.map_or(from - 1, |r| r.1)

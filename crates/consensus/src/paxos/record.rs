@@ -1,14 +1,14 @@
-//! Multi-Paxos' journal records: at most one for each step.
+//! Multi-Paxos journal records: at most one per step.
 //!
 //! **Invariants**
-//! - Every record starts with the ballot that is promised and a commit hint, so
-//!   the newest record always holds the newest of both.
-//! - A value replaces what an earlier record holds for its slot. Nothing else is
-//!   ever taken back: there is no truncation in Paxos.
-//! - At or below the commit hint of a record, this and earlier records hold the
-//!   chosen values; so do they for what the state has applied.
-//! - The boundary of a [`crate::Output::Forget`] is in a record written in the
-//!   same step (the driver's part is told in `raft/record.rs`).
+//! - Every record starts with the promised ballot and a commit hint, so the newest record has the
+//!   newest of both.
+//! - A value overwrites its slot's value in earlier records. Nothing else is revoked: Paxos has no
+//!   truncation.
+//! - A record and its predecessors contain the chosen values up to its commit hint, and up to the
+//!   state machine's applied index.
+//! - The boundary of a [`crate::Output::Forget`] is in a record written in the same step (see
+//!   `raft/record.rs` for the driver's obligations).
 
 use crate::config::Membership;
 use crate::contract::{Entry, Recovered, SnapshotMeta};
@@ -20,30 +20,30 @@ use std::collections::BTreeMap;
 use synod_base::NodeId;
 use synod_base::codec::{Malformed, Reader};
 
-/// The top bits of the first byte say whose the record is.
+/// The top bits of the first byte identify the protocol.
 const MARK: u8 = 0b0100_0000;
 const HAS_BOUNDARY: u8 = 1;
-/// Room for what comes before the rows, and before the values of one.
+/// Bytes reserved for the record header and for each batch header.
 const HEAD_LEN: usize = 64;
 const ROW_HEAD_LEN: usize = 20;
 
 /// One journal record.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Record {
-    /// The round in which nothing of an earlier one is accepted.
+    /// The current round. Values of earlier rounds are rejected.
     pub round: u64,
-    /// Who was promised that (nobody: the round was only heard of).
+    /// The node that received the promise, or `None` if the round was only observed.
     pub promised: Option<NodeId>,
     /// All slots up to here were known to be chosen; a hint.
     pub commit: u64,
-    /// A new start of what is held.
+    /// A new start of the retained log.
     pub boundary: Option<Box<SnapshotMeta>>,
-    /// Rows of accepted values, each with its ballot. None is empty.
+    /// Non-empty batches of accepted values, each with its ballot.
     pub accepted: Vec<(u64, Entries)>,
 }
 
 impl Record {
-    /// The bytes of the record.
+    /// Returns the encoded record.
     pub fn to_bytes(&self) -> Bytes {
         let rows: usize =
             self.accepted.iter().map(|(_, row)| ROW_HEAD_LEN + entries_len(row)).sum();
@@ -108,7 +108,7 @@ impl Record {
 
 fn read_rows(r: &mut Reader) -> Result<Vec<(u64, Entries)>, Malformed> {
     let n = r.count("row count")?;
-    // A row is at least six bytes: no count makes this allocate much more.
+    // A batch takes at least six bytes, which bounds the allocation for a bogus count.
     let mut rows = Vec::with_capacity(n.min(r.remaining() / 6));
     for _ in 0..n {
         let (first, ballot) = (r.varint("first slot")?, r.varint("ballot")?);
@@ -121,7 +121,7 @@ fn read_rows(r: &mut Reader) -> Result<Vec<(u64, Entries)>, Malformed> {
     Ok(rows)
 }
 
-/// What the records of an earlier life add up to.
+/// The state rebuilt by replaying the journal.
 #[derive(Debug)]
 pub(super) struct Replayed {
     pub round: u64,
@@ -156,7 +156,7 @@ pub(super) fn replay(recovered: Recovered) -> Result<Replayed, String> {
             ));
         }
     }
-    // Whoever accepted something in a ballot is in it.
+    // Accepting a value in a ballot implies having entered that ballot.
     let seen = accepted.values().map(|(ballot, _)| *ballot).max().unwrap_or(0).max(start.term);
     if seen > round {
         (round, promised) = (seen, None);

@@ -1,22 +1,18 @@
-//! Between phase 1 and phase 2: what was accepted under earlier ballots is
-//! proposed again, holes become no-ops.
+//! Recovery between phases 1 and 2: re-proposes values accepted in earlier ballots and fills holes
+//! with no-ops.
 //!
-//! For each slot the value of the highest ballot counts (Paxos). Among slots,
-//! let `a < b` hold values first proposed in ballots `p(a) > p(b)`. A leader's
-//! own proposals never decrease in `p`, so the two were accepted in different
-//! ballots, and the leader of the later one knew everything that was chosen
-//! before it: had the value of the earlier ballot been chosen, it would have
-//! proposed that and kept the order. So the value accepted in the earlier ballot
-//! was never chosen, and is dropped.
+//! For each slot, the value with the highest ballot wins (Paxos). Across slots, let `a < b` hold
+//! values first proposed in ballots `p(a) > p(b)`. One leader's proposals never decrease in `p`, so
+//! the two values were accepted in different ballots. The leader of the later ballot knew every
+//! previously chosen value. Had the earlier ballot's value been chosen, that leader would have
+//! re-proposed it and kept the order. So that value was never chosen, and is dropped.
 //!
 //! **Invariants**
-//! - Nothing is proposed before a quorum of every known membership promised and
-//!   reported. Behind a configuration that is proposed again nothing is proposed
-//!   until it is chosen and its members have promised too: they may have
-//!   accepted values in slots that no earlier member knows of.
-//! - The leader's own values come after all of that; the first is a no-op.
-//! - Recovery that makes no progress is given up: its heartbeats keep everybody
-//!   else from standing.
+//! - Nothing is proposed until a quorum of every known membership has promised and reported.
+//!   Recovery pauses at a re-proposed configuration until it is chosen and its members have also
+//!   promised, because they may have accepted values unknown to all earlier members.
+//! - The leader's new values follow the recovered ones. The first is a no-op.
+//! - A stalled recovery is abandoned, because its heartbeats prevent other nodes from campaigning.
 
 use super::Paxos;
 use super::lead::{Peer, Reign};
@@ -29,12 +25,12 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 use synod_base::{NodeId, planted};
 
-/// What promises have brought.
+/// The values reported with promises.
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
-    /// Of each slot the value of the highest ballot, with that ballot.
+    /// The highest ballot and its value, by slot.
     values: BTreeMap<u64, (u64, Entry)>,
-    /// Reports that go on, and where.
+    /// The next slot of each incomplete report.
     pub reporting: BTreeMap<NodeId, u64>,
 }
 
@@ -54,8 +50,8 @@ impl Recovery {
         self.values.last_key_value().map_or(0, |(slot, _)| *slot)
     }
 
-    /// Drops what is below `next`, and what cannot have been chosen; `term` is
-    /// that of the slot before.
+    /// Drops the values below `next` and those that cannot have been chosen, and returns the number
+    /// of the latter. `term` is the ballot of slot `next - 1`.
     fn sort_out(&mut self, next: u64, term: u64) -> usize {
         self.values = self.values.split_off(&next);
         if planted("paxos: values of earlier ballots keep no order") {
@@ -81,12 +77,12 @@ impl Recovery {
 }
 
 impl Member<Paxos> {
-    /// A quorum has promised: this node leads, once what was accepted before is
-    /// proposed again.
+    /// Starts recovery after a quorum has promised. The node becomes the leader when recovery
+    /// completes.
     pub(super) fn recover(&mut self) {
         let Some(poll) = self.own.poll.take() else { return };
         let commit = self.own.slots.commit();
-        // The own acceptor has a report too.
+        // Include the local acceptor's values.
         let own = self.own.slots.range(commit + 1, self.own.slots.last(), u64::MAX).0;
         let own: Vec<(u64, Entry)> = own
             .into_iter()
@@ -100,8 +96,8 @@ impl Member<Paxos> {
         self.lead = Some(Box::new(Lead::new(peers, self.now, self.limits.heartbeat_ms, reign)));
     }
 
-    /// Voters that have not promised yet are asked (again): messages get lost,
-    /// and members come to light that the campaign did not know.
+    /// Resends requests to voters that have not promised. Messages may be lost, and recovery may
+    /// discover new members.
     pub(super) fn ask_again(&mut self) {
         if self.now < self.own.asked_again.plus(self.limits.heartbeat_ms) {
             return;
@@ -120,15 +116,15 @@ impl Member<Paxos> {
         };
         for to in silent {
             match self.own.recovery.reporting.get(&to) {
-                // A report that goes on is not begun anew.
+                // Resume an incomplete report instead of restarting it.
                 Some(&from) => self.send(to, Body::More { from }, WriteSeq(0)),
                 None => self.ask(to, false),
             }
         }
     }
 
-    /// Gives up a recovery in which nothing has come for longer than a disk may
-    /// stall: another candidate may not need those who do not answer.
+    /// Abandons a recovery that has made no progress for longer than a disk may stall. Another
+    /// candidate may not need the unresponsive voters.
     pub(super) fn check_recovery(&mut self) {
         let patience = self.limits.disk_stall_ms.max(4 * self.limits.election_ms);
         let now = self.now;
@@ -147,7 +143,7 @@ impl Member<Paxos> {
         self.follow(self.own.round, None, Some(StandDownReason::RecoveryStuck { slot, missing }));
     }
 
-    /// Proposes again what may be, and then takes the lead.
+    /// Re-proposes as many recovered values as allowed, and becomes the leader when done.
     pub(super) fn drive_recovery(&mut self) {
         let Some(lead) = self.lead.as_ref().filter(|l| l.own.first.is_none()) else { return };
         if !lead.own.is_promised(&self.own.members) {
@@ -191,7 +187,7 @@ impl Member<Paxos> {
         }
     }
 
-    /// The first-proposed ballot of the slot before `next`.
+    /// Returns the ballot in which slot `next - 1` was first proposed.
     fn term_before(&self, next: u64) -> u64 {
         self.own.slots.term(next - 1).unwrap_or(0)
     }

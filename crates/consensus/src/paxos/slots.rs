@@ -1,8 +1,8 @@
-//! What this node has accepted, by slot: the acceptor's memory.
+//! The acceptor's in-memory store of accepted values, by slot.
 //!
 //! **Invariants**
-//! - Everything up to `start` is chosen, applied and durable in the state.
-//! - Everything up to `commit` is chosen, and held. Beyond it there may be holes.
+//! - All slots up to `start` are chosen, applied and durable in the state machine.
+//! - All slots up to `commit` are chosen and present. Later slots may have holes.
 //! - A chosen value never changes.
 
 use crate::contract::{Entry, WriteSeq};
@@ -12,14 +12,14 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::ops::{Range, RangeInclusive};
 
-/// Values of slots that follow each other, accepted together. Never empty.
+/// Values of consecutive slots that were accepted together. Never empty.
 #[derive(Clone, Debug)]
 pub struct Run {
     /// The first slot.
     pub first: u64,
     /// The values.
     pub entries: Entries,
-    /// In which ballot they were accepted here.
+    /// The ballot in which this node accepted the values.
     pub ballot: u64,
     /// The write that makes them durable.
     pub seq: WriteSeq,
@@ -28,29 +28,29 @@ pub struct Run {
 }
 
 impl Run {
-    /// The last slot.
+    /// Returns the last slot.
     pub fn last(&self) -> u64 {
         self.first + self.entries.len() as u64 - 1
     }
 
-    /// The places in this run of those of these slots that it holds: at least one.
+    /// Returns the positions of `slots` within this run. The two must overlap.
     fn places(&self, slots: &RangeInclusive<u64>) -> Range<usize> {
         let (from, to) = (self.first.max(*slots.start()), self.last().min(*slots.end()));
         (from - self.first) as usize..(to + 1 - self.first) as usize
     }
 
-    /// Those of these slots that it holds: at least one.
+    /// Returns this run's values within `slots`. The two must overlap.
     pub fn part(&self, slots: &RangeInclusive<u64>) -> Entries {
         self.entries.part(self.places(slots))
     }
 
-    /// What those of these slots are charged with.
+    /// Returns the accounted size of this run's values within `slots`.
     pub fn cost(&self, slots: &RangeInclusive<u64>) -> u64 {
         self.entries.cost_of(self.places(slots))
     }
 
-    /// Whether a leader of this round has proposed them and does not know them
-    /// to be chosen, beyond the commit.
+    /// Returns whether the values were proposed in `round` and are not marked as chosen. Meaningful
+    /// only beyond the commit index.
     pub fn is_open(&self, round: u64) -> bool {
         self.ballot == round && !self.chosen
     }
@@ -63,7 +63,7 @@ impl Run {
 /// The value of one slot.
 #[derive(Debug)]
 pub struct Held<'a> {
-    /// In which ballot it was accepted here.
+    /// The ballot in which this node accepted the value.
     pub ballot: u64,
     /// The value.
     pub entry: &'a Entry,
@@ -75,7 +75,7 @@ pub struct Slots {
     start: u64,
     start_term: u64,
     commit: u64,
-    /// In order of their slots, as they came.
+    /// The batches as accepted, in slot order.
     runs: VecDeque<Run>,
     bytes: u64,
 }
@@ -89,32 +89,32 @@ impl Slots {
         self.start
     }
 
-    /// The last slot of an unbroken row of chosen ones.
+    /// Returns the last slot of the contiguous chosen prefix.
     pub fn commit(&self) -> u64 {
         self.commit
     }
 
-    /// The last slot that holds anything.
+    /// Returns the last slot that has a value.
     pub fn last(&self) -> u64 {
         self.runs.back().map_or(self.start, Run::last)
     }
 
-    /// Cost of all that is held.
+    /// Returns the accounted size of all stored values.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The place of the first run that ends at or after `slot`.
+    /// Returns the position of the first run that ends at or after `slot`.
     fn place(&self, slot: u64) -> usize {
         first_later(self.runs.len(), |at| self.runs[at].last() >= slot)
     }
 
-    /// The run that holds `slot`.
+    /// Returns the run that contains `slot`.
     pub fn run(&self, slot: u64) -> Option<&Run> {
         self.runs.get(self.place(slot)).filter(|r| r.first <= slot)
     }
 
-    /// The runs that hold anything of these slots.
+    /// Returns the runs that overlap `slots`.
     pub fn runs(&self, slots: RangeInclusive<u64>) -> impl Iterator<Item = &Run> + Clone {
         let end = *slots.end();
         self.runs.range(self.place(*slots.start())..).take_while(move |r| r.first <= end)
@@ -129,7 +129,7 @@ impl Slots {
         Held { ballot: run.ballot, entry: run.at(slot), chosen }
     }
 
-    /// The ballot in which the value of a slot was first proposed.
+    /// Returns the ballot in which the slot's value was first proposed.
     pub fn term(&self, slot: u64) -> Option<u64> {
         if slot == self.start {
             return Some(self.start_term);
@@ -137,7 +137,7 @@ impl Slots {
         self.get(slot).map(|s| s.entry.term)
     }
 
-    /// Takes values. The caller has checked that it may.
+    /// Stores values. The caller must have checked that accepting them is allowed.
     pub fn put(&mut self, run: Run) {
         let (first, last) = (run.first, run.last());
         if run.first <= self.start {
@@ -157,7 +157,7 @@ impl Slots {
         self.runs.insert(from, run);
     }
 
-    /// Makes a run begin with `slot`, if one holds it.
+    /// Splits the run that contains `slot`, if any, so that a run starts at `slot`.
     fn split(&mut self, slot: u64) {
         let place = self.place(slot);
         let Some(run) = self.runs.get_mut(place).filter(|r| r.first < slot) else { return };
@@ -166,7 +166,7 @@ impl Slots {
         self.runs.insert(place + 1, later);
     }
 
-    /// The value of `slot` is chosen.
+    /// Marks `slot` as chosen.
     pub fn set_chosen(&mut self, slot: u64) {
         self.split(slot);
         self.split(slot + 1);
@@ -174,13 +174,13 @@ impl Slots {
         self.runs[place].chosen = true;
     }
 
-    /// All up to `upto` is chosen, and held.
+    /// Advances the commit index. All slots up to `upto` must be chosen and present.
     pub fn set_commit(&mut self, upto: u64) {
         self.commit = self.commit.max(upto);
     }
 
-    /// The last slot of the unbroken row that begins with `from`, no further
-    /// than `to`, of runs that `fit`; the one before `from` if there is none.
+    /// Returns the end of the contiguous prefix of `from..=to` whose runs satisfy `fits`, or `from -
+    /// 1` if it is empty.
     pub fn reach(&self, from: u64, to: u64, fits: impl Fn(&Run) -> bool) -> u64 {
         let mut end = from - 1;
         for run in self.runs(from..=to) {
@@ -192,8 +192,8 @@ impl Slots {
         end.min(to.max(from - 1))
     }
 
-    /// Values from `from` to `to`, all of which are held; as many as `max` bytes
-    /// allow, at least one.
+    /// Returns the values in `from..=to`, limited to `max` bytes but at least one. All must be
+    /// present.
     pub fn row(&self, from: u64, to: u64, max: u64) -> Entries {
         let Some(first) = self.run(from).filter(|_| from <= to) else { return Entries::default() };
         let (mut end, mut left) = (from - 1, max);
@@ -215,8 +215,8 @@ impl Slots {
         self.cut(first, from, end.max(from))
     }
 
-    /// Values from `from` on up to `to` that can be applied as one batch: those
-    /// that came together, unless they are few.
+    /// Returns the next batch to apply from `from..=to`: the rest of the run, or the whole range if
+    /// that rest is small.
     pub fn batch(&self, from: u64, to: u64) -> Entries {
         let Some(run) = self.run(from) else { return Entries::default() };
         let end = run.last().min(to);
@@ -224,7 +224,7 @@ impl Slots {
         self.cut(run, from, if few { to } else { end })
     }
 
-    /// The values of these slots, the first of which is in `run`.
+    /// Returns the values in `from..=to`. `run` must contain `from`.
     fn cut(&self, run: &Run, from: u64, to: u64) -> Entries {
         if to <= run.last() {
             return run.part(&(from..=to));
@@ -233,8 +233,8 @@ impl Slots {
         all.filter(|e| (from..=to).contains(&e.index)).cloned().collect()
     }
 
-    /// Accepted values from `from` on, as many as `max` bytes allow (at least
-    /// one), and where they go on.
+    /// Returns the accepted values in `from..=upto`, limited to `max` bytes but at least one, and
+    /// the slot to continue from.
     pub fn range(&self, from: u64, upto: u64, max: u64) -> (Vec<Held<'_>>, Option<u64>) {
         let (mut found, mut bytes) = (Vec::new(), 0);
         for run in self.runs(from..=upto) {
@@ -250,14 +250,13 @@ impl Slots {
         (found, None)
     }
 
-    /// Forgets all up to and including `upto`, which is chosen.
+    /// Drops the slots up to and including `upto`, which must be chosen.
     pub fn drop_to(&mut self, upto: u64) {
         let Some(term) = self.term(upto) else { return };
         self.reset(upto, term);
     }
 
-    /// What is held starts after `start`, whose value was first proposed in
-    /// `term`; later slots stay.
+    /// Drops the slots up to `start`, whose value was first proposed in `term`. Keeps later slots.
     pub fn reset(&mut self, start: u64, term: u64) {
         self.split(start + 1);
         while let Some(run) = self.runs.pop_front_if(|r| r.first <= start) {
@@ -267,8 +266,8 @@ impl Slots {
         self.commit = self.commit.max(start);
     }
 
-    /// How far what is held may be dropped so that, of what is at or below
-    /// `durable`, no more than these amounts are kept.
+    /// Returns the slot to compact to, at most `durable`, so that the retained values fit both
+    /// limits.
     pub fn droppable(&self, durable: u64, bytes_max: u64, entries_max: u64) -> u64 {
         let durable = durable.min(self.commit);
         let (mut upto, mut bytes) = (self.start, self.bytes);
@@ -292,7 +291,7 @@ impl Slots {
 }
 
 impl fmt::Debug for Slots {
-    /// Slot by slot, however they came: that changes nothing.
+    /// Prints the slots without their batching, which does not affect behaviour.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Slots after {}:{} commit {} ", self.start, self.start_term, self.commit)?;
         let slots = |r: &'_ Run| (r.first..=r.last()).map(|s| (s, r.seq)).collect::<Vec<_>>();

@@ -1,12 +1,12 @@
-//! The start of what is held: compaction and snapshots.
+//! Log compaction and snapshots.
 //!
 //! **Invariants**
-//! - Only slots whose effects are durable in the state are dropped.
-//! - The new start is written, with the memberships *as of that slot*, before
-//!   the driver is told to forget what lies before it.
-//! - A snapshot never moves anything back; what was accepted beyond it stays.
-//! - Whoever holds the state may send it: a leader to one that fetches too late,
-//!   an acceptor to a candidate that lacks what it has dropped.
+//! - Only slots whose effects are durable in the state machine are dropped.
+//! - The new boundary is written, with the memberships *as of that slot*, before the driver is told
+//!   to drop older records.
+//! - A snapshot never rolls state back. Values accepted beyond it are kept.
+//! - Any member may send a snapshot: a leader to a lagging follower, or an acceptor to a candidate
+//!   that lacks compacted slots.
 
 use super::Paxos;
 use super::members::Eras;
@@ -20,7 +20,7 @@ impl Member<Paxos> {
         let bytes = self.limits.retained_bytes_max as u64;
         let entries = self.limits.retained_entries_max as u64;
         let start = self.own.slots.start();
-        // In steps, since each costs a record.
+        // Compact in steps, because each costs a journal record.
         let enough = self.durable.saturating_sub(start) > entries + entries / 8
             || self.own.slots.bytes() > bytes + bytes / 8;
         if !enough {
@@ -40,7 +40,7 @@ impl Member<Paxos> {
             return self.event(Event::SnapshotStale { index, held: self.emitted });
         }
         let commit = self.own.slots.commit();
-        // Memberships that are chosen beyond it are not in it.
+        // Keep the memberships chosen after the snapshot's index.
         let later: Vec<_> = (index + 1..=commit)
             .filter_map(|slot| self.own.slots.get(slot).map(|s| s.entry.clone()))
             .collect();
@@ -59,7 +59,7 @@ impl Member<Paxos> {
         self.learn_commit(told);
     }
 
-    /// Sends the state to a peer, unless that is under way or has just failed.
+    /// Sends a snapshot to a peer, unless a transfer is in progress or in backoff.
     pub(super) fn send_snapshot(&mut self, to: NodeId, why: SnapshotReason) {
         if !self.own.members.contains(to) || !self.snapshots.begin(to, self.now) {
             return;

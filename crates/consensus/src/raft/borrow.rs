@@ -1,23 +1,21 @@
-//! A voter whose log is behind takes over that of one who would not vote for it.
+//! Lets a pre-candidate with a stale log copy entries from a voter that refused it.
 //!
-//! Raft alone elects nobody when the only one that reaches a majority lacks an
-//! entry ("constrained election": OmniPaxos, EuroSys'23, section 2). So whoever
-//! is refused a pre-vote for its log asks the refuser for what it lacks, and
-//! stands again.
+//! Plain Raft elects no leader if the only node that reaches a majority lacks an entry
+//! ("constrained election": OmniPaxos, EuroSys'23, section 2). So a node whose pre-vote is refused
+//! because of its log fetches the missing entries from that voter and campaigns again.
 //!
-//! **Why it is safe.** Let X's last entry be of term T, C's of an earlier one. X's
-//! log is a prefix of the log of T's leader that reaches into T, and that leader
-//! had everything that was committed before T (leader completeness). So what
-//! differs in C's log was not committed, and cannot be any more: a majority has
-//! left its term. If the last terms are equal, C's log is a prefix of X's. Entries
-//! are taken over only behind a place where the logs agree, so log matching
-//! holds; nothing is acknowledged to anybody by it.
+//! **Why it is safe.** Let lender X's last entry have term T, and candidate C's an earlier term.
+//! X's log is a prefix of the log of T's leader that reaches into T, and that leader had every
+//! entry committed before T (leader completeness). So C's divergent entries are uncommitted, and
+//! can never commit, because a majority has left their term. If the last terms are equal, C's log
+//! is a prefix of X's. Entries are copied only after a matching position, so log matching holds.
+//! Copying acknowledges nothing.
 //!
 //! **Invariants**
-//! - Only a node that knows no leader borrows, one refuser at a time, and only from
-//!   a newer log.
-//! - Nothing is learned about what is committed, but by a snapshot: if what is lacking is
-//!   no longer in the lender's log, the lender sends its state, once at a time.
+//! - A node borrows only while it knows no leader, from one voter at a time, and only from a newer
+//!   log.
+//! - Borrowing advances the commit index only through a snapshot. A lender that has compacted the
+//!   missing entries sends one, with one transfer at a time.
 
 use super::Raft;
 use super::message::Body;
@@ -27,7 +25,7 @@ use crate::event::{Event, SnapshotReason};
 use crate::member::Member;
 use synod_base::NodeId;
 
-/// What a member says of its log to one that borrows of it.
+/// The contents of a `Lend` message.
 pub(super) struct Loan {
     pub last_index: u64,
     pub last_term: u64,
@@ -37,7 +35,8 @@ pub(super) struct Loan {
 }
 
 impl Member<Raft> {
-    /// `from` refused a pre-vote because this log is behind its own.
+    /// Starts fetching entries from `from`, which refused a pre-vote because the local log is
+    /// behind.
     pub(super) fn borrow_from(&mut self, from: NodeId) {
         if self.watch.leader.is_none() && self.own.lender.replace(from) != Some(from) {
             self.ask_loan(from, self.own.log.last(), self.own.log.last_term());

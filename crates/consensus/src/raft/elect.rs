@@ -1,16 +1,15 @@
 //! Elections: terms, votes, pre-votes, stickiness, check-quorum.
 //!
 //! **Invariants**
-//! - One vote a term, durable before it is sent; a candidate counts its own
+//! - A node casts one vote per term, durable before it is sent. A candidate counts its own vote
 //!   only when durable.
-//! - A voter that has recently heard from a leader refuses both votes and
-//!   pre-votes and keeps its term, unless the leader itself asked the
-//!   candidate to stand (that rides in the request) or *is* the candidate.
-//!   "Recently" ends when the voter's own connection to the leader drops, but
-//!   not with lease reads, whose promise it would break.
-//! - Only a voter whose journal finishes its writes campaigns.
-//! - Whatever a node believes itself to be, it answers vote requests: its
-//!   configuration may be older than the candidate's.
+//! - A voter that has recently heard from a leader refuses votes and pre-votes and keeps its term,
+//!   unless the request is flagged as a leadership transfer or the candidate *is* that leader.
+//!   Losing the connection to the leader ends this period, except with lease reads, where that
+//!   would violate the lease.
+//! - A node campaigns only if it is a voter and its journal is not stalled.
+//! - Every node responds to vote requests regardless of its role, because its configuration may be
+//!   older than the candidate's.
 
 use super::message::{Answer, Ask, Body};
 use super::{Raft, Reign};
@@ -23,7 +22,7 @@ use bytes::Bytes;
 use synod_base::{NodeId, planted};
 
 impl Member<Raft> {
-    /// Asks for votes, or whether they would be given (`pre`).
+    /// Requests votes, or pre-votes if `pre` is set.
     pub(super) fn campaign(&mut self, why: CampaignReason, pre: bool) {
         self.draw_deadline();
         let term = self.own.term + 1;
@@ -44,8 +43,8 @@ impl Member<Raft> {
             last_term: self.own.log.last_term(),
             transfer: why == CampaignReason::Transfer,
         };
-        // A vote is asked for only when the own one is durable: a restart must
-        // not stand twice in one term with different logs.
+        // Wait until the local vote is durable, so that a restarted node cannot campaign twice in
+        // one term with different logs.
         let after = if pre { WriteSeq(0) } else { self.hard_seq };
         for to in self.own.history.current().voters_but(self.id) {
             let body = if pre { Body::PreVote(ask) } else { Body::Vote(ask) };
@@ -54,7 +53,7 @@ impl Member<Raft> {
         self.count_votes();
     }
 
-    /// Whether this node would vote for `from`, but for the vote already given.
+    /// Checks whether this node would vote for `from`, ignoring any vote already cast.
     fn judge(&self, from: NodeId, ask: &Ask) -> Result<(), VoteRefusal> {
         if !ask.transfer && self.leader_alive() && self.watch.leader != Some(from) {
             return Err(VoteRefusal::LeaderAlive);
@@ -74,7 +73,7 @@ impl Member<Raft> {
         if let Err(why) = verdict {
             self.event(Event::VoteRefused { to: from, term: ask.term, pre: true, why });
         }
-        // Our term rides along: one whose term is over catches up by it.
+        // The response carries our term, from which a stale candidate catches up.
         let answer = Answer { term: ask.term, refused: verdict.err() };
         self.send(from, Body::PreVoteAnswer(answer), self.hard_seq);
     }
@@ -152,7 +151,7 @@ impl Member<Raft> {
         }
     }
 
-    /// The campaign cannot win: wait for the next chance.
+    /// Abandons a campaign that cannot win and schedules the next.
     fn lose(&mut self) {
         let Some(poll) = self.own.poll.take() else { return };
         let pre = self.role == Role::PreCandidate;
@@ -175,8 +174,8 @@ impl Member<Raft> {
         self.append_own(EntryKind::Noop, Bytes::new());
     }
 
-    /// Follows `term`, led by `leader` if known. Whatever this node was, it is
-    /// no more; `why` is told if that was leader or candidate.
+    /// Becomes a follower in `term`, of `leader` if known. Reports `why` if this node was a leader
+    /// or candidate.
     pub(super) fn follow(
         &mut self,
         term: u64,

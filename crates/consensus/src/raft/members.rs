@@ -1,14 +1,13 @@
-//! Who belongs to the cell (thesis 4; joint consensus 4.3).
+//! Membership changes (thesis 4; joint consensus 4.3).
 //!
 //! **Invariants**
-//! - The membership in force is that of the last configuration *in the log*,
-//!   committed or not; cutting the log brings the earlier one back.
-//! - A change starts only when no other is under way (uncommitted, or joint)
-//!   and an entry of the leader's own term is committed (Ongaro 2015).
-//! - Two successive memberships either differ by at most one voter or pass
-//!   through a joint one.
-//! - Only learners that are in sync become voters by promotion.
-//! - A leader that a membership leaves out goes when that is committed, not before.
+//! - The last configuration *in the log* is in effect, committed or not. Truncation restores the
+//!   previous one.
+//! - A change starts only when no other is in progress (uncommitted or joint) and the leader has
+//!   committed an entry in its term (Ongaro 2015).
+//! - Two successive memberships either differ by at most one voter or pass through a joint one.
+//! - Only learners that are in sync can be promoted.
+//! - A removed leader steps down only after its removal is committed.
 
 use super::Raft;
 use super::message::Body;
@@ -40,7 +39,7 @@ impl Member<Raft> {
         self.event(event);
     }
 
-    /// The membership to append for `change`.
+    /// Returns the membership to append for `change`.
     pub(super) fn plan(&self, change: &Change, has_context: bool) -> Result<Membership, Refusal> {
         let Some(lead) = &self.lead else { return Err(self.not_leader()) };
         if self.handover.is_some() {
@@ -65,7 +64,7 @@ impl Member<Raft> {
         Ok(next)
     }
 
-    /// Whether a learner is heard and at most one in-flight window behind.
+    /// Returns whether a learner is active and at most one in-flight window behind.
     fn in_sync(&self, lead: &Lead<Raft>, id: NodeId) -> bool {
         lead.peers.get(&id).is_some_and(|p| {
             p.phase() == Phase::Replicate
@@ -76,8 +75,8 @@ impl Member<Raft> {
         })
     }
 
-    /// Once a joint membership is committed, the leader appends the one that
-    /// ends it, whoever began it.
+    /// Appends the final membership once a joint one is committed, even if another leader began the
+    /// change.
     pub(super) fn leave_joint(&mut self) {
         let now = self.own.history.current();
         if self.lead.is_none() || !now.is_joint() || self.own.history.index() > self.own.commit {
@@ -88,8 +87,8 @@ impl Member<Raft> {
         self.append_own(EntryKind::Config, next.encode_entry(&[]));
     }
 
-    /// A leader that is no voter any more goes once that is committed, and lets
-    /// the best voter start at once, so that nobody has to miss it first.
+    /// Steps down once this leader's removal is committed. Tells the best successor to campaign
+    /// immediately, which avoids an election timeout.
     pub(super) fn leave_if_removed(&mut self) {
         let now = self.own.history.current();
         let out = !now.is_voter(self.id) && self.own.history.index() <= self.own.commit;

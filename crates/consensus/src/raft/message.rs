@@ -1,11 +1,10 @@
-//! Raft's messages and their bytes.
+//! Raft messages and their wire format.
 //!
 //! **Invariants**
-//! - Every message carries its sender's current term; answers to (pre-)votes
-//!   also echo the term that was asked for, so that one may be answered by a
-//!   node of an earlier term.
-//! - An append's entries follow `prev_index` without a gap: their indexes are
-//!   not on the wire, so a malformed one cannot be expressed.
+//! - Every message carries its sender's current term. Vote and pre-vote responses also echo the
+//!   requested term, so that a node in an earlier term can respond.
+//! - An append's entries are contiguous from `prev_index`. Their indexes are not on the wire, so a
+//!   gap cannot be encoded.
 //! - Decoding never panics and shares the buffer.
 
 use crate::entries::Entries;
@@ -23,22 +22,22 @@ use synod_base::codec::{Malformed, Reader, put_varint};
 pub struct Message {
     /// The sender's current term.
     pub term: u64,
-    /// What it says.
+    /// The payload.
     pub body: Body,
 }
 
-/// What a message says.
+/// The payload of a message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Body {
-    /// Would you vote for me? (thesis 9.6)
+    /// A pre-vote request (thesis 9.6).
     PreVote(Ask),
-    /// Vote for me (5.2).
+    /// A RequestVote request (5.2).
     Vote(Ask),
-    /// The answer to a pre-vote.
+    /// The response to a pre-vote request.
     PreVoteAnswer(Answer),
-    /// The answer to a vote.
+    /// The response to a vote request.
     VoteAnswer(Answer),
-    /// Take these entries (5.3).
+    /// An AppendEntries request (5.3).
     Append {
         /// Index before the first entry.
         prev_index: u64,
@@ -49,12 +48,12 @@ pub enum Body {
         /// The entries.
         entries: Entries,
     },
-    /// The log is the leader's, durably, up to here.
+    /// Acknowledges an append.
     Appended {
-        /// Last index known to be the leader's.
+        /// The last durable index known to match the leader's log.
         matched: u64,
     },
-    /// `prev` is not in the log with the leader's term.
+    /// Rejects an append whose previous index and term do not match the log.
     Conflict {
         /// The append's `prev_index`.
         rejected: u64,
@@ -63,43 +62,43 @@ pub enum Body {
         /// Its term.
         hint_term: u64,
     },
-    /// I lead. Says nothing about the log but what is known to match.
+    /// The leader's heartbeat. Refers only to entries known to match.
     Heartbeat {
-        /// Committed and known to be held by the receiver.
+        /// The commit index, capped at the receiver's match index.
         commit: u64,
-        /// Round of this term, growing.
+        /// The heartbeat round, increasing within a term.
         round: u64,
     },
-    /// The receiver followed the sender when the round's heartbeat arrived.
+    /// Confirms that the follower still followed the leader when the heartbeat arrived.
     HeartbeatAnswer {
         /// The round.
         round: u64,
     },
-    /// Committed and known to be held by the receiver; wants no answer.
+    /// Announces the commit index, capped at the receiver's match index. Has no response.
     Committed {
         /// The index.
         commit: u64,
     },
-    /// From which index may a read that arrived before now be answered?
+    /// A read index request.
     ReadAsk {
-        /// The asker's batch of reads.
+        /// The follower's batch number.
         batch: u64,
     },
-    /// The answer, or `None`: not from here.
+    /// A read index response.
     ReadAnswer {
-        /// The asker's batch.
+        /// The follower's batch number.
         batch: u64,
-        /// What must be applied before the reads are answered.
+        /// The read index, or `None` if the sender is not the leader.
         index: Option<u64>,
     },
-    /// You would not vote for me: what follows this place in your log?
+    /// Requests entries from a voter that refused a pre-vote.
     Borrow {
-        /// Where the logs may agree.
+        /// An index at which the logs may match.
         last_index: u64,
-        /// The term there.
+        /// Its term.
         last_term: u64,
     },
-    /// A part of the sender's log, for one whose log is older.
+    /// Entries from the sender's log, in response to `Borrow`.
     Lend {
         /// The sender's last index.
         last_index: u64,
@@ -112,31 +111,31 @@ pub enum Body {
         /// The entries.
         entries: Entries,
     },
-    /// Stand for election now (3.10).
+    /// Tells the receiver to campaign immediately (3.10).
     TimeoutNow,
-    /// Your term is over; mine is in the header.
+    /// Tells the receiver that its term is stale. The header carries the current term.
     OldTerm,
 }
 
-/// What a candidate says of itself.
+/// A vote or pre-vote request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Ask {
-    /// The term it wants to lead.
+    /// The requested term.
     pub term: u64,
-    /// Its last index.
+    /// The candidate's last index.
     pub last_index: u64,
-    /// The term of it.
+    /// The term of the candidate's last entry.
     pub last_term: u64,
-    /// The leader itself asked it to stand, so a living leader is no reason to refuse.
+    /// Whether this is a leadership transfer, which overrides leader stickiness.
     pub transfer: bool,
 }
 
-/// What a voter says.
+/// A vote or pre-vote response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Answer {
-    /// The term that was asked for.
+    /// The requested term.
     pub term: u64,
-    /// Why not; `None` is a vote.
+    /// The reason for refusing, or `None` if granted.
     pub refused: Option<VoteRefusal>,
 }
 

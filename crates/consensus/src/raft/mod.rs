@@ -1,20 +1,18 @@
 //! Raft (Ongaro and Ousterhout, USENIX ATC'14; Ongaro's thesis, 2014).
 //!
-//! With pre-vote (9.6), check-quorum and leader stickiness (6.2, 4.2.3),
-//! pipelined replication (10.2.1), batched quorum reads and leases (6.4),
-//! leadership transfer (3.10), learners and joint consensus (4.3); and with one
-//! addition, told in `borrow.rs`, for partial partitions.
+//! Includes pre-vote (9.6), check-quorum and leader stickiness (6.2, 4.2.3), pipelined replication
+//! (10.2.1), batched quorum reads and leases (6.4), leadership transfer (3.10), learners and joint
+//! consensus (4.3). `borrow.rs` adds an extension for partial partitions.
 //!
 //! **Invariants**
-//! - At most one journal record a step (`record.rs`). Term and vote are in a
-//!   record no later than the send that relies on them, and that send waits
-//!   for it. A leader counts itself for an index only once that is durable.
-//! - Only an entry of the own term is committed by counting (figure 8).
+//! - Each step writes at most one journal record (`record.rs`). A message that depends on the term
+//!   or vote waits until their record is durable. A leader counts itself for an index only once
+//!   that index is durable.
+//! - Only an entry of the current term is committed by counting replicas (figure 8).
 //! - `commit <= last`, `persisted <= last`.
-//! - A configuration is in force from the moment it is in the log
-//!   (`members.rs`).
+//! - A configuration takes effect as soon as it is in the log (`members.rs`).
 //!
-//! What may be dropped after `Forget` is told in `record.rs`.
+//! `record.rs` describes what may be dropped after `Forget`.
 //!
 //! **Must not know**: other protocols.
 
@@ -50,10 +48,10 @@ use borrow::Loan;
 use std::sync::Arc;
 use synod_base::{NodeId, Tick, planted};
 
-/// What only Raft has.
+/// Raft-specific member state.
 #[derive(Debug)]
 pub(crate) struct Raft {
-    // What is durable, or on its way to be.
+    // Persistent state; writes may still be pending.
     term: u64,
     vote: Option<NodeId>,
     commit: u64,
@@ -64,18 +62,18 @@ pub(crate) struct Raft {
     log_seq: WriteSeq,
     dirty: Dirty,
     poll: Option<Poll>,
-    /// Of whom this node borrows what its log lacks.
+    /// The voter from which this node is fetching missing entries.
     lender: Option<NodeId>,
 }
 
-/// What Raft adds to a leader.
+/// Raft-specific leader state.
 #[derive(Debug)]
 pub(crate) struct Reign {
-    /// Index of its first entry: nothing may be read or changed before it commits.
+    /// The index of the leader's first entry. Reads and membership changes wait until it commits.
     first: u64,
 }
 
-/// What the record of this step must hold, besides term and vote.
+/// The changes to include in this step's record, besides the term and vote.
 #[derive(Debug, Default)]
 struct Dirty {
     entries_from: Option<u64>,
@@ -84,8 +82,8 @@ struct Dirty {
 }
 
 impl Raft {
-    /// A member that starts from what an earlier life left (for a fresh cell:
-    /// a [`SnapshotMeta`] with the first membership). All of it counts as durable.
+    /// Starts a member from recovered state, all of which is treated as durable. A new cell passes
+    /// a [`SnapshotMeta`] with the initial membership.
     pub fn start(
         id: NodeId,
         limits: Limits,
@@ -116,8 +114,7 @@ impl Raft {
 }
 
 impl Member<Raft> {
-    /// Puts entries at the end of the log. The caller has checked the data of
-    /// configurations among them.
+    /// Appends entries to the log. The caller must have validated any configuration entries.
     fn append(&mut self, entries: Entries) {
         let Some(index) = entries.first().map(|e| e.index) else { return };
         self.own.log.append(entries.clone());
@@ -131,7 +128,7 @@ impl Member<Raft> {
         }
     }
 
-    /// Cuts the log from `from` on.
+    /// Removes the entries from `from` on.
     fn truncate(&mut self, from: u64) {
         assert!(from > self.own.commit, "what is committed stays");
         self.own.log.truncate(from);
@@ -168,14 +165,14 @@ impl Member<Raft> {
         }
         let Message { term, body } = message;
         match body {
-            // Neither changes the term by itself: votes refused for a living
-            // leader, and pre-votes, must not disturb it.
+            // Neither message advances the term automatically, so pre-votes and refused votes
+            // cannot disrupt a live leader.
             Body::PreVote(ask) => return self.on_pre_vote(from, term, ask),
             Body::Vote(ask) => return self.on_vote(from, term, ask),
             _ => {}
         }
-        // A stranger may lead (our configuration may be older than its), or
-        // answer our campaign; nothing else of it counts.
+        // Ignore unknown nodes unless they are the leader, whose configuration may be newer than
+        // ours.
         let from_leader = matches!(
             body,
             Body::Append { .. }
@@ -196,9 +193,8 @@ impl Member<Raft> {
             self.follow(term, None, Some(StandDownReason::LaterTerm { from }));
         }
         if term < self.own.term {
-            // Its sender may be a leader that a partition left behind: without
-            // an answer it would never learn, and with pre-vote nobody would
-            // disturb it (the pre-vote deadlock, openraft #1796).
+            // The sender may be a stale leader that was partitioned. With pre-vote, it would never
+            // learn the new term without this response (the pre-vote deadlock, openraft #1796).
             if from_leader || matches!(body, Body::ReadAsk { .. }) {
                 self.send(from, Body::OldTerm, self.hard_seq);
             }
@@ -207,7 +203,7 @@ impl Member<Raft> {
         self.receive_current(from, body, from_leader);
     }
 
-    /// A message of the present term.
+    /// Handles a message of the current term.
     fn receive_current(&mut self, from: NodeId, body: Body, from_leader: bool) {
         if from_leader {
             if self.role == Role::Leader || self.watch.leader.is_some_and(|l| l != from) {
@@ -245,7 +241,7 @@ impl Member<Raft> {
 
     fn on_disconnected(&mut self, peer: NodeId) {
         if let Some(p) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&peer)) {
-            // What was in flight is most likely lost; a probe finds out how far it came.
+            // In-flight appends were probably lost, so probe for the match point.
             if p.phase() == Phase::Replicate {
                 p.probe(Tick(0));
             }
@@ -254,7 +250,7 @@ impl Member<Raft> {
         }
     }
 
-    /// What follows from the step's input.
+    /// Does the follow-up work after the step's input.
     fn settle(&mut self) {
         if self.lead.is_some() {
             self.advance_commit();
@@ -382,9 +378,8 @@ impl Rules for Raft {
         m.plan(change, has_context)
     }
 
-    /// One whose removal is in its log but not known to be committed still
-    /// campaigns: it may be the only one that holds that entry, and then the
-    /// others, with shorter logs, can never win without it (thesis 4.2.2).
+    /// A node whose removal is not known to be committed still campaigns. It may hold the only copy
+    /// of that entry, and then nodes with shorter logs can never win (thesis 4.2.2).
     fn counts(m: &Member<Raft>) -> bool {
         let Raft { history, commit, .. } = &m.own;
         history.current().is_voter(m.id) || history.at(*commit).is_voter(m.id)

@@ -1,14 +1,14 @@
-//! Raft's journal records: at most one for each step.
+//! Raft journal records: at most one per step.
 //!
 //! **Invariants**
-//! - Every record starts with the whole hard state, so the newest record always
-//!   holds the newest term, vote and commit hint, whatever was dropped before.
-//! - Parts come in the order hard state, boundary, entries, and are replayed in
-//!   that order. Entries from `first` on replace everything at or above `first`.
-//! - The boundary of a [`crate::Output::Forget`] is in a record written in the
-//!   same step. **The driver** drops whole segments only, only such as were
-//!   closed before that record was written, and only once it is durable.
-//! - The stored commit is a hint: replay caps it at the last entry found.
+//! - Every record starts with the full hard state, so the newest record has the newest term, vote
+//!   and commit hint even if older records were dropped.
+//! - A record is encoded and replayed in the order hard state, boundary, entries. Its entries
+//!   replace everything at or above `first`.
+//! - The boundary of a [`crate::Output::Forget`] is in a record written in the same step. **The
+//!   driver** drops only whole segments that were closed before that record was written, and only
+//!   once the record is durable.
+//! - The stored commit index is a hint: replay caps it at the last entry found.
 
 use crate::config::Membership;
 use crate::contract::{Entry, Recovered, SnapshotMeta};
@@ -21,12 +21,12 @@ use std::collections::BTreeMap;
 use synod_base::NodeId;
 use synod_base::codec::{Malformed, Reader, put_varint};
 
-/// What must not be forgotten besides the log.
+/// The persistent state other than the log.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct HardState {
     /// Current term.
     pub term: u64,
-    /// Vote given in it.
+    /// The vote cast in this term.
     pub vote: Option<NodeId>,
     /// Commit index when written; a hint.
     pub commit: u64,
@@ -35,7 +35,7 @@ pub struct HardState {
 /// The start of the log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Boundary {
-    /// What lies before it.
+    /// Metadata of the compacted prefix.
     pub meta: SnapshotMeta,
     /// Whether entries written before this record are void (a snapshot
     /// replaced a log that did not match).
@@ -55,7 +55,7 @@ pub struct Record {
     pub entries: Entries,
 }
 
-/// Room for what comes before the entries.
+/// Bytes reserved for the record header.
 const HEAD_LEN: usize = 64;
 
 const HAS_BOUNDARY: u8 = 1;
@@ -63,7 +63,7 @@ const HAS_RESET: u8 = 2;
 const HAS_ENTRIES: u8 = 4;
 
 impl Record {
-    /// The bytes of the record.
+    /// Returns the encoded record.
     pub fn to_bytes(&self) -> Bytes {
         let rest = if self.entries.is_empty() { 0 } else { entries_len(&self.entries) };
         let mut out = Vec::with_capacity(HEAD_LEN + rest);
@@ -139,7 +139,7 @@ impl Record {
     }
 }
 
-/// What the records of an earlier life add up to.
+/// The state rebuilt by replaying the journal.
 #[derive(Debug)]
 pub(super) struct Replayed {
     pub hard: HardState,

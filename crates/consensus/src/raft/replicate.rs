@@ -1,14 +1,13 @@
-//! Proposals and the log's way to the followers.
+//! Log replication.
 //!
 //! **Invariants**
-//! - A proposal batch is one record and one append a follower.
+//! - A proposal batch produces one record, and one append per follower.
 //! - A leader never removes or replaces its own entries.
-//! - A follower cuts its log only where an entry's term differs, never at or
-//!   below its commit index.
-//! - A follower's acknowledgement waits for the write of what it acknowledges;
-//!   an answer to a heartbeat acknowledges nothing of the log.
-//! - A commit index that a follower is told outside an append is one that it
-//!   is known to hold.
+//! - A follower truncates its log only where an entry's term differs, and never at or below its
+//!   commit index.
+//! - A follower acknowledges entries only after they are durable. A heartbeat response acknowledges
+//!   no entries.
+//! - A commit index sent outside an append never exceeds the follower's match index.
 
 use super::Raft;
 use super::message::Body;
@@ -27,7 +26,7 @@ impl Member<Raft> {
         let (now, commit, term) = (self.now, self.own.commit, self.own.term);
         let Some(lead) = &mut self.lead else { return };
         for p in lead.peers.values_mut() {
-            // A lost append with nothing after it is noticed by nobody else.
+            // Only a timeout detects a lost append that no other append follows.
             if p.overdue(now, self.limits.election_ms) {
                 p.probe(now);
             }
@@ -38,7 +37,7 @@ impl Member<Raft> {
         }
     }
 
-    /// Sends each peer what it lacks and may be sent.
+    /// Sends each peer its missing entries, within the flow-control limits.
     pub(super) fn replicate(&mut self) {
         let Some(lead) = &mut self.lead else { return };
         for (&to, p) in &mut lead.peers {
@@ -109,7 +108,7 @@ impl Member<Raft> {
             let voters = self.own.history.current().voters.clone();
             reached = crate::Membership::of_voters(voters).quorum_value(has);
         }
-        // Only by an entry of the own term (figure 8).
+        // Count replicas only for entries of the current term (figure 8).
         let own = self.own.log.term(reached) == Some(self.own.term)
             || planted("raft: an entry of an old term is committed directly");
         if reached > self.own.commit && own {
@@ -134,7 +133,7 @@ impl Member<Raft> {
         }
         let end = prev_index.saturating_add(entries.len() as u64);
         if end <= self.own.commit {
-            // Nothing new; what is committed is the leader's too.
+            // Nothing new: committed entries already match the leader's log.
             return self.acknowledge(from, self.own.commit);
         }
         // Below the start everything is committed, hence equal.
@@ -167,7 +166,7 @@ impl Member<Raft> {
         Ok(())
     }
 
-    /// Takes over the entries that the log does not have yet.
+    /// Appends the entries that the log lacks, truncating any conflicting suffix.
     pub(super) fn take(&mut self, leader: NodeId, entries: &Entries) {
         let held = |e: &&Entry| {
             let same = |term| term == e.term || planted("raft: a conflict is not cut off");
@@ -205,15 +204,15 @@ impl Member<Raft> {
     pub(super) fn on_conflict(&mut self, from: NodeId, rejected: u64, hint: u64, hint_term: u64) {
         let agree = self.own.log.agree(hint, hint_term);
         let Some(p) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&from)) else { return };
-        // Below the retained log nobody knows; then the hint itself decides,
-        // and most likely a snapshot is needed.
+        // Terms below the retained log are unknown, so use the hint as is. The peer probably needs
+        // a snapshot.
         let agree = if hint < self.own.log.start() { hint } else { agree.0 };
         p.refused(rejected, agree, self.own.log.start());
     }
 }
 
-/// With nothing under way to carry it, a new commit index goes by itself, so
-/// that followers apply at once (reads on them wait for it).
+/// Sends a new commit index separately if no append is in flight, so that followers apply promptly.
+/// Follower reads wait for it.
 fn tell_commit(to: NodeId, p: &mut Progress, term: u64, commit: u64, out: &mut Outputs) {
     let known = commit.min(p.matched());
     if p.phase() == Phase::Replicate && p.idle() && known > p.commit_sent {
@@ -223,7 +222,8 @@ fn tell_commit(to: NodeId, p: &mut Progress, term: u64, commit: u64, out: &mut O
 }
 
 impl Lead<Raft> {
-    /// Starts a round: what answers it says that this leader was followed after now.
+    /// Starts a heartbeat round. A response proves that the peer still followed this leader after
+    /// the round began.
     pub(super) fn heartbeat(
         &mut self,
         term: u64,

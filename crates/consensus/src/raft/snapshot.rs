@@ -1,11 +1,11 @@
-//! The start of the log: compaction and snapshots.
+//! Log compaction and snapshots.
 //!
 //! **Invariants**
-//! - Only entries whose effects are durable in the state leave the log.
-//! - The new start is written, with the membership *as of that index*, before
-//!   the driver is told to forget what lies before it.
-//! - A snapshot never moves anything back; one that agrees with the log keeps
-//!   the rest of it, another replaces it whole.
+//! - Only entries whose effects are durable in the state machine are dropped.
+//! - The new boundary is written, with the membership *as of that index*, before the driver is told
+//!   to drop older records.
+//! - A snapshot never rolls state back. If it matches the log, later entries are kept. Otherwise it
+//!   replaces the whole log.
 
 use super::Raft;
 use super::record::Boundary;
@@ -45,7 +45,7 @@ impl Member<Raft> {
         }
         let kept_log = self.own.log.term(meta.index) == Some(meta.term);
         if self.role == Role::Leader && !kept_log {
-            // Impossible unless the driver mixed up cells: a leader has it all.
+            // Impossible unless the driver mixed up cells: a leader has every committed entry.
             return self.event(Event::SnapshotStale { index: meta.index, held: self.emitted });
         }
         if meta.term > self.own.term {
@@ -87,7 +87,7 @@ impl Member<Raft> {
         }
         match installed {
             Some(index) => p.probe_after(index.min(last)),
-            // Not at once again: what made it fail is most likely still so.
+            // Back off, because the cause of the failure probably persists.
             None => p.probe(now.plus(pause)),
         }
     }

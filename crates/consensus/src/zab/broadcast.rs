@@ -1,13 +1,12 @@
-//! Broadcast: PROPOSE, ACK, COMMIT, pipelined, in order for each follower.
+//! Broadcast: PROPOSE, ACK and COMMIT, pipelined and in order for each follower.
 //!
 //! **Invariants**
-//! - A proposal batch is one record and one message a follower.
-//! - A proposal that does not follow the last one that a follower holds is not
-//!   taken: the follower asks to be synchronised again. What comes twice is
-//!   skipped.
-//! - An acknowledgement waits for the write of what it acknowledges. The leader
-//!   counts itself by its own durable journal, like anybody else.
-//! - A follower believes a commit index only once the epoch is current there.
+//! - A proposal batch produces one record, and one message per follower.
+//! - A follower rejects a proposal that would leave a gap, and requests resynchronisation. It skips
+//!   duplicates.
+//! - Entries are acknowledged only after they are durable. The leader counts itself by the same
+//!   rule.
+//! - A follower accepts a commit index only once the leader's epoch is its current epoch.
 
 use super::Zab;
 use super::discover::Stage;
@@ -24,7 +23,7 @@ impl Member<Zab> {
         let now = self.now;
         let Some(lead) = &mut self.lead else { return };
         for peer in lead.peers.values_mut() {
-            // A lost proposal with nothing after it is noticed by nobody else.
+            // Only a timeout detects a lost proposal that no other proposal follows.
             if let Some(s) = &mut peer.session
                 && s.overdue(now, self.limits.election_ms)
             {
@@ -48,7 +47,8 @@ impl Member<Zab> {
         }
     }
 
-    /// Starts a round: what answers it says that this leader was followed after now.
+    /// Starts a heartbeat round. A response proves that the peer still followed this leader after
+    /// the round began.
     pub(super) fn ping(&mut self) -> u64 {
         let (commit, now, established) = (self.own.commit, self.now, self.role == Role::Leader);
         let Some(lead) = &mut self.lead else { return 0 };
@@ -118,7 +118,7 @@ impl Member<Zab> {
         }
         if reached > self.own.commit {
             self.own.commit = reached;
-            // A membership that is committed by it may need no more of them.
+            // Committing a membership may relax the quorum, so recompute the commit index.
             lead.moved = true;
             self.refresh_members(false);
         }

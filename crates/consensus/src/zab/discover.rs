@@ -1,20 +1,16 @@
-//! Discovery: a quorum promises a new epoch, and the newest history among them
-//! becomes the leader's.
+//! Discovery: a quorum promises a new epoch, and the leader adopts the quorum's newest history.
 //!
 //! **Invariants**
-//! - The leader's own promise is durable before it asks for others
-//!   (LEADERINFO), so that it asks for an epoch in one life only; a follower's
-//!   before it is said (ACKEPOCH).
-//! - A node that hears a leader promises no other one an epoch, unless the leader
-//!   itself hands over, or a quorum has promised already (then the old leader
-//!   can commit nothing any more).
-//! - Within an epoch a promise passes only to one whom a quorum has promised it:
-//!   at most one such exists.
-//! - Synchronisation begins only when no history of the promising quorum is
-//!   newer than the leader's own. A newer one is fetched (the paper's way; ZooKeeper
-//!   would elect again, and in a partial partition elect nobody). If its
-//!   holder's log does not reach back far enough, the leader gives up this epoch, is
-//!   sent the holder's state, and stands again with that.
+//! - The leader's own promise is durable before it sends LEADERINFO, so it never reuses an epoch
+//!   after a restart. A follower's promise is durable before it sends ACKEPOCH.
+//! - A node with a live leader promises no other node an epoch, unless that leader is transferring
+//!   leadership or a quorum has already promised (the old leader can then no longer commit).
+//! - Within an epoch, a promise moves only to a node that a quorum has promised. There is at most
+//!   one such node.
+//! - Synchronisation begins only when no history in the promising quorum is newer than the
+//!   leader's. The leader fetches a newer history, as in the paper. (ZooKeeper would hold another
+//!   election, which elects no leader in a partial partition.) If the holder has compacted the
+//!   needed entries, the leader abandons the epoch, receives a snapshot and campaigns again.
 
 use super::Zab;
 use super::message::{Body, Rank};
@@ -26,7 +22,7 @@ use crate::parts::progress::Progress;
 use std::collections::BTreeMap;
 use synod_base::{NodeId, Tick, planted};
 
-/// How far an epoch is.
+/// The phase of an epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Stage {
     Discovery,
@@ -34,44 +30,44 @@ pub(crate) enum Stage {
     Broadcast,
 }
 
-/// What Zab adds to a leader, from discovery on.
+/// Zab-specific leader state, created when discovery starts.
 #[derive(Debug)]
 pub(crate) struct Reign {
     pub stage: Stage,
     why: CampaignReason,
-    /// Who has promised the epoch, and what they hold.
+    /// The members that promised the epoch, with the rank of their history.
     promised: BTreeMap<NodeId, Rank>,
     refused: BTreeMap<NodeId, VoteRefusal>,
-    /// The own history, as it counts among those of the quorum.
+    /// The rank of the local history, for comparison with the quorum's.
     base: Rank,
     fetch: Option<Fetch>,
-    /// End of the history that the epoch begins with.
+    /// The last index of the epoch's initial history.
     pub begins_after: u64,
     /// The write that makes the epoch current here.
     pub own_seq: WriteSeq,
-    /// When to repeat what may have been lost. Reads put heartbeats off, not this.
+    /// The time of the next retransmission. Reads postpone heartbeats, but not this timer.
     pub next_repeat: Tick,
 }
 
-/// What a leader knows of a peer.
+/// The leader's state for one peer.
 #[derive(Debug)]
 pub(crate) struct Peer {
-    /// How far it is synchronised, since it last said what it holds.
+    /// Replication progress since the peer last reported its history.
     pub session: Option<Progress>,
-    /// The session began with a place before its last one.
+    /// Whether the session began before the peer's last entry, which requires truncation.
     pub trunc: bool,
-    /// The epoch is current there.
+    /// Whether the epoch is current on the peer.
     pub settled: bool,
-    /// It holds everything up to here, and the epoch is current there.
+    /// The last index that the peer acknowledged with this epoch as its current epoch.
     pub acked: u64,
-    /// Not to be asked for a promise again before.
+    /// The earliest time to request a promise again.
     pub ask_at: Tick,
     /// When NEWLEADER was last sent.
     pub told: Option<Tick>,
     pub heard: Tick,
-    /// Highest round of pings that it answered.
+    /// The highest ping round that the peer acknowledged.
     pub round: u64,
-    /// The last membership that it knows to be active.
+    /// The index of the last membership that the peer knows to be active.
     pub active: u64,
     pub commit_sent: u64,
 }
@@ -80,16 +76,17 @@ pub(crate) struct Peer {
 #[derive(Debug)]
 struct Fetch {
     from: NodeId,
-    /// What it holds.
+    /// The rank of the history being fetched.
     goal: Rank,
-    /// The place that was asked for last.
+    /// The last requested position (index, epoch).
     asked: (u64, u64),
-    /// A common place is found: what comes follows it.
+    /// Whether a common position has been found, so that further entries can be appended.
     joined: bool,
 }
 
 impl Lead<Zab> {
-    /// Whether an entry of the epoch is committed, so that reads and changes may go on.
+    /// Returns whether an entry of this epoch is committed, which enables reads and membership
+    /// changes.
     pub fn opened(&self, commit: u64) -> bool {
         self.own.stage == Stage::Broadcast && commit > self.own.begins_after
     }
@@ -127,7 +124,7 @@ impl member::Peer for Peer {
 }
 
 impl Member<Zab> {
-    /// Asks for a promise of the next epoch.
+    /// Requests promises for the next epoch.
     pub(super) fn discover(&mut self, why: CampaignReason) {
         self.abandon(None);
         let bumps = !planted("zab: an epoch is not bumped");
@@ -159,7 +156,7 @@ impl Member<Zab> {
         self.count_promises();
     }
 
-    /// Asks a peer without a session for its promise.
+    /// Requests a promise from a peer that has no session.
     pub(super) fn invite(&mut self, to: NodeId) {
         let Some(lead) = &mut self.lead else { return };
         let won = lead.own.stage != Stage::Discovery;
@@ -194,12 +191,12 @@ impl Member<Zab> {
             self.event(Event::VoteGranted { to: from, term: epoch });
         }
         self.hear_leader(from);
-        // A repeated one: the leader has no session with this node.
+        // A repeated LEADERINFO means that the leader has no session with this node.
         self.own.following.in_sync = false;
         self.ask_resync(from);
     }
 
-    /// Says what this node holds, so that the leader can bring it in line.
+    /// Reports the local history to the leader to request synchronisation.
     pub(super) fn ask_resync(&mut self, leader: NodeId) {
         let (last, pause) = (self.own.log.last(), self.limits.heartbeat_ms);
         let again = self
@@ -220,7 +217,7 @@ impl Member<Zab> {
         }
         self.own.seen = self.own.seen.max(accepted);
         match lead.own.stage {
-            // It has accepted a later epoch: ask for one later still.
+            // The peer has accepted a later epoch, so retry with a higher one.
             Stage::Discovery if accepted > asked => {
                 let why = lead.own.why;
                 self.discover(why);
@@ -230,7 +227,7 @@ impl Member<Zab> {
                 self.count_promises();
             }
             _ if accepted > asked => self.abandon(Some(StandDownReason::LaterTerm { from })),
-            // It has promised this epoch to somebody who cannot win it any more.
+            // The peer promised this epoch to a node that can no longer win it.
             _ => {
                 if let Some(peer) = lead.peers.get_mut(&from) {
                     peer.session = None;
@@ -240,7 +237,7 @@ impl Member<Zab> {
         }
     }
 
-    /// The epoch is promised, and that is what the peer holds.
+    /// Handles a peer's promise, which includes the rank of its history.
     pub(super) fn on_ack_epoch(&mut self, from: NodeId, rank: Rank) {
         let Some(lead) = &mut self.lead else { return };
         if lead.own.stage != Stage::Discovery {
@@ -251,7 +248,7 @@ impl Member<Zab> {
         self.count_promises();
     }
 
-    /// Whether a quorum has promised the epoch, and who holds the newest history.
+    /// Once a quorum has promised, fetches the newest history or starts synchronisation.
     pub(super) fn count_promises(&mut self) {
         let Some(lead) = self.lead.as_ref().filter(|l| l.own.stage == Stage::Discovery) else {
             return;
@@ -305,13 +302,13 @@ impl Member<Zab> {
         self.send(to, Body::Fetch { index, term }, self.hard_seq);
     }
 
-    /// The leader of the accepted epoch lacks what this node holds.
+    /// Sends the prospective leader the history that it lacks.
     pub(super) fn on_fetch(&mut self, from: NodeId, index: u64, term: u64) {
         let (prev_index, prev_term) = self.own.log.agree(index.min(self.own.log.last()), term);
         let start = (self.own.log.start(), self.own.log.start_term());
         if index < start.0 || (index == start.0 && term != start.1) {
-            // What is common is not in this log any more. The leader gives up, and
-            // finds what follows the state when it stands again.
+            // The common position has been compacted. The leader abandons the epoch, and fetches
+            // the entries after the snapshot in its next campaign.
             if self.snapshots.begin(from, self.now) {
                 self.need_snapshot(from, index + 1);
             }
@@ -332,7 +329,7 @@ impl Member<Zab> {
         if fetch.from != from {
             return;
         }
-        // Its log may reach back no further than that, and less by and by.
+        // The peer's log may not reach back far enough, and compaction keeps shortening it.
         if prev > fetch.asked.0 || (!fetch.joined && !held && below >= fetch.asked) {
             if let Some(lead) = &mut self.lead {
                 lead.own.refused.insert(from, VoteRefusal::LogBehind);
@@ -357,7 +354,7 @@ impl Member<Zab> {
         self.go_on_fetching();
     }
 
-    /// The whole history is here, or its next part is asked for.
+    /// Completes the fetch or requests the next part.
     fn go_on_fetching(&mut self) {
         let end = (self.own.log.last(), self.own.log.last_term());
         let Some(lead) = &mut self.lead else { return };
@@ -377,7 +374,7 @@ impl Member<Zab> {
     pub(super) fn tick_discovery(&mut self) {
         let (now, pause) = (self.now, self.limits.heartbeat_ms);
         if self.writes.done() < self.hard_seq {
-            // The own disk is slow: beginning again would only wait for it anew.
+            // The local disk is slow. Restarting discovery would only wait for it again.
             return self.draw_deadline();
         }
         if now >= self.watch.deadline {
@@ -392,8 +389,8 @@ impl Member<Zab> {
         self.send_fetch();
     }
 
-    /// What the promising quorum holds, and the leader now too, is what the
-    /// epoch begins with.
+    /// Starts synchronisation. The leader's history, now the quorum's newest, becomes the epoch's
+    /// initial history.
     fn synchronise(&mut self) {
         let (now, last) = (self.now, self.own.log.last());
         self.own.current = self.own.accepted;

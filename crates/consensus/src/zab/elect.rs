@@ -1,22 +1,21 @@
-//! Leader election: who should lead, and when to look for somebody.
+//! Leader election.
 //!
-//! Fast leader election as in ZooKeeper: those who look tell each other their
-//! histories and for whom they are, in numbered rounds, and are for the one with
-//! the newest (`current`, last zxid); among equals whoever looked first, then
-//! the greater id. Two differences make it find a leader in a partial partition
-//! (OmniPaxos, EuroSys'23): a node is only for one that it hears *itself*, and only
-//! for one that reaches a quorum, both ways. Of those the newest one is heard by
-//! a quorum, which agrees on it. If its history is not the newest after all,
-//! discovery brings it there.
+//! Follows ZooKeeper's fast leader election. In numbered rounds, nodes in the LOOKING state
+//! exchange their history ranks and votes. Each votes for the newest (`current`, last zxid),
+//! breaking ties by who started the election and then by the higher ID. Two differences let it
+//! elect a leader in a partial partition (OmniPaxos, EuroSys'23): a node votes only for a candidate
+//! that it hears *directly*, and only for one with two-way connectivity to a quorum. A quorum hears
+//! the newest such candidate and agrees on it. If another node has a newer history, discovery
+//! fetches it.
 //!
 //! **Invariants**
-//! - Nothing here is durable, and nothing depends on it for safety: it is this
-//!   protocol's pre-vote. A promise is asked for only after it is won.
-//! - A node that has recently heard its leader refuses, so one that returns or
-//!   is half cut off disturbs nobody. "Recently" ends when the own connection to
-//!   the leader drops, but not with lease reads, whose promise it would break.
-//! - Only a voter whose journal finishes its writes is for itself. Everybody
-//!   answers: the asker's membership may be newer.
+//! - Election state is not durable, and safety does not depend on it: this is Zab's pre-vote. Only
+//!   the winner requests promises.
+//! - A node that has recently heard from its leader refuses, so a rejoining or partially
+//!   partitioned node causes no disruption. Losing the connection to the leader ends this period,
+//!   except with lease reads, where that would violate the lease.
+//! - A node votes for itself only if it is a voter and its journal is not stalled. Every node
+//!   responds, because the requester's membership may be newer.
 
 use super::message::{Body, Look};
 use super::{Following, Zab};
@@ -28,23 +27,23 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use synod_base::{NodeId, Tick};
 
-/// An election as this node sees it.
+/// The local state of an election.
 #[derive(Debug)]
 pub(super) struct Looking {
     round: u64,
     seq: u64,
     joined: bool,
-    /// The newest notification of each in this round.
+    /// Each peer's newest notification in this round.
     heard: BTreeMap<NodeId, Look>,
     refused: BTreeMap<NodeId, VoteRefusal>,
-    /// In touch with a quorum, both ways.
+    /// Whether this node has two-way connectivity to a quorum.
     reach: bool,
     vote: Option<NodeId>,
     next_send: Tick,
 }
 
 impl Member<Zab> {
-    /// Looks for a leader, in that round.
+    /// Starts an election in `round`.
     pub(super) fn look(&mut self, why: CampaignReason, round: u64) {
         self.draw_deadline();
         self.role = Role::PreCandidate;
@@ -60,8 +59,8 @@ impl Member<Zab> {
         }
     }
 
-    /// The other voters as this node knows them, and whoever looks too: its
-    /// membership may be newer, with more voters, and count on this node.
+    /// Returns the other known voters and all election participants. A participant's membership may
+    /// be newer and need this node's vote.
     fn electors(&self) -> Vec<NodeId> {
         let mut known = self.voters().voters_but(self.id);
         let heard = self.own.looking.iter().flat_map(|l| l.heard.keys().copied());
@@ -85,7 +84,7 @@ impl Member<Zab> {
         });
     }
 
-    /// Greater than any that is known to be accepted anywhere.
+    /// Returns an epoch higher than any known to be accepted.
     pub(super) fn next_epoch(&self) -> u64 {
         self.own.accepted.max(self.own.seen) + 1
     }
@@ -106,7 +105,7 @@ impl Member<Zab> {
         self.send(to, Body::Look(look), WriteSeq(0));
     }
 
-    /// Repeats what may have been lost.
+    /// Resends notifications that may have been lost.
     pub(super) fn tick_looking(&mut self) {
         let (now, pause) = (self.now, self.limits.heartbeat_ms);
         let Some(l) = self.own.looking.as_mut().filter(|l| now >= l.next_send) else { return };
@@ -114,7 +113,7 @@ impl Member<Zab> {
         let vote = l.vote;
         let silent = |l: &Looking, id: &NodeId| {
             let said = l.heard.get(id);
-            // Also the chosen one, who may have missed that it is.
+            // Also notify the preferred candidate, which may have missed the vote.
             !l.refused.contains_key(id) && (said.is_none_or(|s| !s.hears_you) || vote == Some(*id))
         };
         let mut to = self.electors();
@@ -127,14 +126,14 @@ impl Member<Zab> {
         self.own.seen = self.own.seen.max(accepted);
         let led = self.watch.leader == Some(from) && self.lead.is_none();
         if led && accepted >= self.own.accepted {
-            // It does not lead any more; whoever waited for it need not.
+            // The leader is itself looking for a leader, so stop waiting for it.
             self.set_leader(None);
         }
         if self.leader_alive() {
             return self.refuse_look(from, look.round);
         }
         if self.lead.is_some() {
-            // It is asked for its promise already, and again with each heartbeat.
+            // The peer has already been asked for a promise, and is asked again on each heartbeat.
             return;
         }
         let begins = self.own.looking.is_none();
@@ -164,7 +163,7 @@ impl Member<Zab> {
         self.count_looks();
     }
 
-    /// A notification of the present round.
+    /// Records a notification of the current round.
     fn note_look(&mut self, from: NodeId, look: Look) {
         let Some(l) = &mut self.own.looking else { return };
         let before = l.heard.get(&from).map(|known| known.seq);
@@ -173,28 +172,29 @@ impl Member<Zab> {
         }
         l.heard.insert(from, look);
         l.refused.remove(&from);
-        // The first one of a round leads to notifications of everybody anyway.
+        // The first notification of a round triggers a broadcast anyway.
         if l.seq > 0 && (before.is_none() || !look.hears_you) {
             self.notify(from);
         }
     }
 
-    /// A leader is alive: there is no need to look.
+    /// Refuses a notification because a leader is alive.
     fn refuse_look(&mut self, from: NodeId, round: u64) {
         let (term, why) = (self.next_epoch(), VoteRefusal::LeaderAlive);
         self.event(Event::VoteRefused { to: from, term, pre: true, why });
         self.send(from, Body::LookRefused { round }, WriteSeq(0));
         if let Some(peer) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&from)) {
-            // It has lost its leader, and so the session, unless it gets a snapshot.
+            // The peer has lost its leader, so drop its session unless it is receiving a snapshot.
             peer.session.take_if(|s| s.phase() != Phase::Snapshot);
             self.invite(from);
         }
     }
 
-    /// One that cannot lead, or does not know that it counts, is for whoever asks.
+    /// Votes for the requester, because this node cannot campaign or does not know that it is a
+    /// voter.
     fn support(&mut self, from: NodeId, asked: Look) {
         if asked.hears_you {
-            // An answer itself; answering it would never end.
+            // This is already a response. Responding to it would loop forever.
             return;
         }
         let look = Look {
@@ -224,7 +224,7 @@ impl Member<Zab> {
         self.event(Event::CampaignLost { term: self.next_epoch(), pre: true, refused });
     }
 
-    /// Whom to be for, and whether this node is chosen.
+    /// Updates this node's vote, and starts discovery if it has won.
     fn count_looks(&mut self) {
         let (id, own) = (self.id, self.rank());
         let able = self.may_campaign();
@@ -247,8 +247,7 @@ impl Member<Zab> {
         }
     }
 
-    /// Whatever this node was, it follows or waits now; `why` is told if it led
-    /// or was about to.
+    /// Steps down to follower. Reports `why` if this node was a leader or prospective leader.
     pub(super) fn abandon(&mut self, why: Option<StandDownReason>) {
         let was = self.role;
         self.own.looking = None;
@@ -266,7 +265,7 @@ impl Member<Zab> {
         }
     }
 
-    /// A quorum has acknowledged the epoch of the leader that this node follows.
+    /// Records that a quorum has acknowledged the leader's epoch.
     pub(super) fn epoch_established(&mut self, leader: NodeId) {
         if self.own.following.established {
             return;
@@ -276,7 +275,7 @@ impl Member<Zab> {
         self.settle_transfer(leader);
     }
 
-    /// Refuses what a leader says, or asks for, in `asked`.
+    /// Refuses a leader's message for epoch `asked`.
     pub(super) fn refuse_epoch(&mut self, to: NodeId, asked: u64, why: VoteRefusal) {
         self.event(Event::VoteRefused { to, term: asked, pre: false, why });
         self.send(to, Body::Refused { asked, why }, self.hard_seq);

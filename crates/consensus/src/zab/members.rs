@@ -1,29 +1,26 @@
-//! Who belongs to the cell (Shraer et al., USENIX ATC'12).
+//! Membership changes (Shraer et al., USENIX ATC'12).
 //!
-//! A change is one entry that holds the new membership, and the voters that it
-//! replaces: a joiner's history may not go back to them. From when it is in the
-//! history until it is known to be committed, every quorum (of acknowledgements,
-//! promises, notifications, reads) must be one of the old voters and one of the
-//! new; with its commit the new membership is active, and the old voters that it
-//! leaves out count no more. There is no second entry.
+//! A change is a single entry with the new membership and the old voters, because a joining node's
+//! history may not reach back to them. From the entry's append until it is known to be committed,
+//! every quorum (of acknowledgements, promises, notifications and reads) needs majorities of both
+//! the old and the new voters. On commit, the new membership becomes active and removed voters no
+//! longer count.
 //!
-//! **Why that is safe**: the entry commits by a quorum of the old and one of the
-//! new voters. Whoever leads later either holds it, and then needs a quorum of
-//! the new (and of the old, until it knows of the commit); or does not, and then
-//! needs a quorum of the old, one of which has acknowledged it: discovery shows
-//! the leader that newer history, and the entry with it. So no two quorums that
-//! decide are disjoint. An entry that was *not* committed is cut off, or committed,
-//! by whichever history wins; cutting it brings the former membership back.
+//! **Why this is safe**: the entry commits with quorums of both voter sets. A later leader that has
+//! the entry needs a quorum of the new voters (and of the old, until it learns of the commit). A
+//! leader that lacks the entry needs a quorum of the old voters, one of which has acknowledged it,
+//! so discovery fetches the entry. Any two deciding quorums therefore intersect. The winning
+//! history either commits or truncates an *uncommitted* entry, and truncation restores the previous
+//! membership.
 //!
 //! **Invariants**
-//! - A change starts only when no other is under way and an entry of the leader's
-//!   own epoch is committed. So of the memberships in one history all but the
-//!   last are committed.
-//! - That a membership is active is durable before its entry is applied, so that
-//!   a restart does not ask those again who have left.
-//! - A leader that is left out goes when a quorum of the new voters knows,
-//!   durably, that it is active: they need nobody else then.
-//! - Only learners that are in sync become voters by promotion.
+//! - A change starts only when no other is in progress and the leader has committed an entry in its
+//!   epoch. So all memberships in a history except the last are committed.
+//! - A membership's activation is durable before its entry is applied, so that a restarted node
+//!   does not depend on removed members.
+//! - A removed leader steps down once a quorum of the new voters durably knows that the membership
+//!   is active.
+//! - Only learners that are in sync can be promoted.
 
 use super::Zab;
 use super::discover::Peer;
@@ -36,7 +33,7 @@ use crate::parts::progress::Phase;
 use std::sync::Arc;
 use synod_base::NodeId;
 
-/// Whose quorums count, and since when.
+/// The effective membership for quorums, and its log position.
 #[derive(Debug, Default)]
 pub(super) struct Effective {
     pub now: Arc<Membership>,
@@ -48,13 +45,13 @@ pub(super) struct Effective {
     pub active_seq: WriteSeq,
 }
 
-/// Without the voters that it replaces, who stand in its entry.
+/// Returns the membership without its outgoing voters.
 pub(super) fn activated(membership: &Membership) -> Membership {
     Membership { outgoing: Default::default(), ..membership.clone() }
 }
 
 impl Member<Zab> {
-    /// What a node starts with.
+    /// Initializes the effective membership at startup.
     pub(super) fn start_members(&mut self) {
         let place = self.members_place();
         let now = self.effective();
@@ -63,7 +60,7 @@ impl Member<Zab> {
         self.own.members = Effective { now: Arc::new(now), place, active, active_seq: WriteSeq(0) };
     }
 
-    /// The newest membership, joint with the one before while it is not committed.
+    /// Returns the newest membership, which is joint until it is committed.
     fn effective(&self) -> Membership {
         match self.own.history.index() > self.own.commit {
             true => (**self.own.history.current()).clone(),
@@ -76,7 +73,7 @@ impl Member<Zab> {
         (index, self.own.log.term(index).unwrap_or(0), index <= self.own.commit)
     }
 
-    /// Follows the history and the commit index, whatever moved them.
+    /// Recomputes the effective membership from the history and the commit index.
     pub(super) fn refresh_members(&mut self, fell_back: bool) {
         let place @ (index, _, committed) = self.members_place();
         if place == self.own.members.place && !fell_back {
@@ -87,7 +84,7 @@ impl Member<Zab> {
         (self.own.members.now, self.own.members.place) = (Arc::new(now), place);
         if committed && index > self.own.members.active {
             self.own.members.active = index;
-            // Up to the log's start its boundary tells.
+            // The log's boundary already records memberships up to its start.
             if index > self.own.log.start() {
                 self.hard_changed();
                 self.own.members.active_seq = self.hard_seq;
@@ -100,12 +97,12 @@ impl Member<Zab> {
         }
     }
 
-    /// The leader's peers are the members.
+    /// Updates the leader's peers to match the membership.
     fn follow_members(&mut self) {
         let (now, commit, epoch) = (self.now, self.own.commit, self.own.accepted);
         let all = self.own.members.now.all();
         let Some(lead) = &mut self.lead else { return };
-        // Those who leave hear that they do.
+        // Notify removed members of the commit.
         let left = lead.peers.iter().filter(|(id, p)| !all.contains(id) && p.settled);
         let left: Vec<NodeId> = left.map(|(&id, _)| id).collect();
         lead.peers.retain(|id, _| all.contains(id));
@@ -119,7 +116,7 @@ impl Member<Zab> {
         self.invite_idle(now);
     }
 
-    /// The membership to propose for `change`.
+    /// Returns the membership to propose for `change`.
     pub(super) fn plan(&self, change: &Change, has_context: bool) -> Result<Membership, Refusal> {
         let Some(lead) = self.lead.as_ref().filter(|_| self.role == Role::Leader) else {
             return Err(self.not_leader());
@@ -144,7 +141,7 @@ impl Member<Zab> {
         Ok(next)
     }
 
-    /// Whether a learner is heard and at most one in-flight window behind.
+    /// Returns whether a learner is active and at most one in-flight window behind.
     fn in_sync(&self, id: NodeId) -> bool {
         let Some(peer) = self.lead.as_ref().and_then(|l| l.peers.get(&id)) else { return false };
         let flows = peer.session.as_ref().is_some_and(|s| s.phase() == Phase::Replicate);

@@ -1,10 +1,10 @@
-//! Zab's messages and their bytes.
+//! Zab messages and their wire format.
 //!
 //! **Invariants**
-//! - Every message carries an epoch: those of a leader, and answers to it, the
-//!   one that it leads; notifications and refusals the sender's accepted one.
-//! - The entries of a proposal or of a synchronisation follow a place without a
-//!   gap: their indexes are not on the wire.
+//! - Every message carries an epoch: the leader's epoch in messages from or to a leader, and the
+//!   sender's accepted epoch in notifications and refusals.
+//! - The entries of a proposal or synchronisation are contiguous. Their indexes are not on the
+//!   wire.
 //! - Decoding never panics and shares the buffer.
 
 use crate::contract::Entry;
@@ -22,13 +22,13 @@ use synod_base::codec::{Malformed, Reader, put_varint};
 /// A message from one member to another.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Message {
-    /// The epoch that it belongs to; see the file's header.
+    /// The leader's epoch, or the sender's accepted epoch in notifications and refusals.
     pub epoch: u64,
-    /// What it says.
+    /// The payload.
     pub body: Body,
 }
 
-/// How new a history is: a later established epoch outranks a later zxid.
+/// The recency of a history. A later current epoch outranks a later zxid.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Rank {
     /// The last epoch whose history its holder has acknowledged.
@@ -42,57 +42,57 @@ pub struct Rank {
 /// A notification of leader election.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Look {
-    /// The election's number, as far as the sender knows.
+    /// The election round, as known to the sender.
     pub round: u64,
-    /// Grows with each notification of the sender in the round.
+    /// The sender's notification number within the round.
     pub seq: u64,
     /// The sender's history.
     pub rank: Rank,
-    /// It did not begin this election.
+    /// Whether the sender joined this election instead of starting it.
     pub joined: bool,
-    /// It is a voter and in touch with a quorum, both ways.
+    /// Whether the sender is a voter with two-way connectivity to a quorum.
     pub reach: bool,
-    /// It has heard the receiver in this round.
+    /// Whether the sender has heard from the receiver in this round.
     pub hears_you: bool,
-    /// Whom it would follow.
+    /// The sender's preferred leader.
     pub vote: Option<NodeId>,
 }
 
-/// What a message says.
+/// The payload of a message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Body {
-    /// I look for a leader.
+    /// An election notification.
     Look(Look),
-    /// No need to: one is alive.
+    /// Refuses a notification because a leader is alive.
     LookRefused {
         /// The round of the notification.
         round: u64,
     },
-    /// LEADERINFO: promise to take part in my epoch and in no earlier one.
+    /// LEADERINFO: requests a promise to join this epoch and no earlier one.
     LeaderInfo {
         /// A quorum has promised already.
         won: bool,
-        /// The leader itself asked for it, so a living one is no reason to refuse.
+        /// Whether this is a leadership transfer, which overrides leader stickiness.
         transfer: bool,
     },
-    /// Such a promise, or another word of a leader, is refused.
+    /// Refuses LEADERINFO or another message from a leader.
     Refused {
         /// The epoch of the leader.
         asked: u64,
-        /// Why.
+        /// The reason.
         why: VoteRefusal,
     },
-    /// ACKEPOCH: promised, durably; and what I hold. Also asks to be
-    /// synchronised again.
+    /// ACKEPOCH: a durable promise, with the rank of the sender's history. Also requests
+    /// resynchronisation.
     AckEpoch(Rank),
-    /// Your history is newer than mine: what follows this place?
+    /// Requests entries from a peer with a newer history.
     Fetch {
-        /// A place that the histories may share.
+        /// An index at which the histories may match.
         index: u64,
         /// Its epoch.
         term: u64,
     },
-    /// A part of a history, for a leader that asked.
+    /// Part of a history, in response to `Fetch`.
     History {
         /// Index before the first entry.
         prev_index: u64,
@@ -101,10 +101,10 @@ pub enum Body {
         /// The entries.
         entries: Entries,
     },
-    /// DIFF or TRUNC: your history is mine up to this place; cut what follows
-    /// it and take these.
+    /// DIFF or TRUNC: tells the follower to truncate after a common position and append the
+    /// entries.
     Sync {
-        /// Whether there should be something to cut.
+        /// Whether the leader expects a truncation.
         trunc: bool,
         /// Index before the first entry.
         prev_index: u64,
@@ -113,38 +113,38 @@ pub enum Body {
         /// The entries.
         entries: Entries,
     },
-    /// That place is not in my history; this one may be shared.
+    /// Rejects `Sync` and suggests a position at which the histories may match.
     Diverged {
         /// Its index.
         index: u64,
         /// Its epoch.
         term: u64,
     },
-    /// The history is the leader's up to here, durably; counts for nothing yet.
+    /// Acknowledges a durable prefix of the leader's history. Does not count towards commits.
     SyncAck {
         /// Last index.
         matched: u64,
     },
-    /// NEWLEADER: this is the end of the history that my epoch begins with.
+    /// NEWLEADER: marks the end of the epoch's initial history.
     NewLeader {
         /// Its last index.
         last: u64,
     },
-    /// All of that history is durable here, and the epoch is current.
+    /// Acknowledges that the initial history is durable and the epoch is current.
     NewLeaderAck {
-        /// Last index of the leader's that is held.
+        /// The last index that matches the leader's history.
         matched: u64,
     },
-    /// UPTODATE: a quorum has acknowledged the epoch; follow.
+    /// UPTODATE: a quorum has acknowledged the epoch.
     UpToDate {
-        /// What is committed.
+        /// The commit index.
         commit: u64,
     },
-    /// PROPOSE: take these.
+    /// PROPOSE: replicates new entries.
     Propose {
         /// Index before the first one.
         prev_index: u64,
-        /// What is committed.
+        /// The commit index.
         commit: u64,
         /// The entries.
         entries: Entries,
@@ -156,38 +156,38 @@ pub enum Body {
     },
     /// COMMIT.
     Commit {
-        /// What is committed.
+        /// The commit index.
         commit: u64,
     },
-    /// I live.
+    /// The leader's heartbeat.
     Ping {
-        /// Round of this epoch, growing.
+        /// The heartbeat round, increasing within an epoch.
         round: u64,
-        /// What is committed.
+        /// The commit index.
         commit: u64,
         /// A quorum has acknowledged the epoch.
         established: bool,
     },
-    /// The receiver followed the sender when the round's ping arrived.
+    /// Confirms that the follower still followed the leader when the ping arrived.
     Pong {
         /// The round.
         round: u64,
-        /// The last membership that it knows, durably, to be committed.
+        /// The index of the last membership that the follower durably knows to be committed.
         active: u64,
     },
-    /// From which index may a read that arrived before now be answered?
+    /// A read index request.
     ReadAsk {
-        /// The asker's batch of reads.
+        /// The follower's batch number.
         batch: u64,
     },
-    /// The answer, or `None`: not from here.
+    /// A read index response.
     ReadAnswer {
-        /// The asker's batch.
+        /// The follower's batch number.
         batch: u64,
-        /// What must be applied before the reads are answered.
+        /// The read index, or `None` if the sender is not the leader.
         index: Option<u64>,
     },
-    /// Lead the next epoch.
+    /// Tells the receiver to lead the next epoch.
     TakeOver,
 }
 
@@ -367,7 +367,7 @@ impl Body {
         }
     }
 
-    /// Whether only a leader says so, to those who promised its epoch.
+    /// Returns whether only a leader sends this message, to members that promised its epoch.
     pub(super) fn of_leader(&self) -> bool {
         matches!(
             self,

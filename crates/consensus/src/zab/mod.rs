@@ -1,27 +1,27 @@
-//! Zab (Junqueira, Reed, Serafini, DSN'11), with ZooKeeper's practice where the
-//! paper is silent: fast leader election, DIFF, TRUNC and SNAP, observers, and
-//! reconfiguration as in Shraer et al., USENIX ATC'12.
+//! Zab (Junqueira, Reed, Serafini, DSN'11), with ZooKeeper's practice where the paper is silent:
+//! fast leader election, DIFF, TRUNC and SNAP, observers, and reconfiguration as in Shraer et al.,
+//! USENIX ATC'12.
 //!
-//! A zxid is (epoch, counter); here an entry's `term` is the epoch in which it
-//! was proposed, its `index` the counter, which goes on over epochs. The phases:
-//! leader election (`elect.rs`) finds somebody whom a quorum reaches; discovery
-//! (`discover.rs`) makes a quorum promise a new epoch and finds the newest
-//! history among them; synchronisation (`sync.rs`) brings a quorum to it
-//! before the epoch is established; broadcast (`broadcast.rs`) proposes.
+//! A zxid is (epoch, counter). An entry's `term` is the epoch in which it was proposed, and its
+//! `index` is the counter, which does not reset between epochs. Leader election (`elect.rs`) finds
+//! a node that a quorum can reach. Discovery (`discover.rs`) has a quorum promise a new epoch and
+//! finds its newest history. Synchronisation (`sync.rs`) replicates that history to a quorum, which
+//! establishes the epoch. Broadcast (`broadcast.rs`) replicates new proposals.
 //!
 //! **Invariants**
-//! - An epoch is promised to one leader only (`accepted`, `accepted_from`), durably
-//!   before it is said. So one node at most leads an epoch.
-//! - `current` is the last epoch whose initial history this node has
-//!   acknowledged. The journal holds that history no later than `current`, and
-//!   `current` before the acknowledgement leaves (ZOOKEEPER-4643, -4646, -3911).
-//! - Of two histories the one with the greater (`current`, last zxid) holds all
-//!   that the other one has committed; `current` comes first, because an old
-//!   epoch's entry is committed by the acknowledgements of a NEWLEADER alone.
-//! - The history is cut only while `current < accepted`: before anything was
-//!   acknowledged in the present leader's epoch. Once `current == accepted` it is
-//!   a prefix of that leader's, whatever comes late, twice or out of order.
-//! - Acknowledgements count for commits only from one whose `current` is the epoch.
+//! - An epoch is promised to one leader only (`accepted`, `accepted_from`), and the promise is
+//!   durable before it is sent. So an epoch has at most one leader.
+//! - `current` is the last epoch whose initial history this node has acknowledged. That history is
+//!   journaled no later than `current`, and `current` is durable before the acknowledgement is sent
+//!   (ZOOKEEPER-4643, -4646, -3911).
+//! - Of two histories, the one with the greater (`current`, last zxid) contains all entries
+//!   committed in the other. `current` takes precedence, because NEWLEADER acknowledgements alone
+//!   commit an old epoch's entries.
+//! - The history is truncated only while `current < accepted`, before any acknowledgement in the
+//!   leader's epoch. Once `current == accepted`, it is a prefix of the leader's history despite
+//!   delayed, duplicated or reordered messages.
+//! - An acknowledgement counts towards commits only if its sender's `current` is the leader's
+//!   epoch.
 //! - `commit <= last`, `persisted <= last`.
 //!
 //! **Must not know**: other protocols.
@@ -60,10 +60,10 @@ use elect::Looking;
 use std::sync::Arc;
 use synod_base::{NodeId, Tick, planted};
 
-/// What only Zab has.
+/// Zab-specific member state.
 #[derive(Debug)]
 pub(crate) struct Zab {
-    // What is durable, or on its way to be.
+    // Persistent state; writes may still be pending.
     accepted: u64,
     accepted_from: Option<NodeId>,
     current: u64,
@@ -76,25 +76,25 @@ pub(crate) struct Zab {
     log_seq: WriteSeq,
     dirty: Dirty,
     following: Following,
-    /// The greatest epoch that anybody was heard to have accepted.
+    /// The highest epoch that any node is known to have accepted.
     seen: u64,
     /// Number of the last election.
     round: u64,
     looking: Option<Looking>,
 }
 
-/// How far this node is with the leader of its epoch.
+/// The follower's synchronisation state with its leader.
 #[derive(Debug, Default)]
 struct Following {
     /// A quorum is known to have acknowledged the epoch.
     established: bool,
     /// The history is known to be a prefix of the leader's, in this session.
     in_sync: bool,
-    /// When a synchronisation was last asked for, and from where.
+    /// The time and index of the last synchronisation request.
     asked: Option<(Tick, u64)>,
 }
 
-/// What the record of this step must hold, besides the epochs.
+/// The changes to include in this step's record, besides the epochs.
 #[derive(Debug, Default)]
 struct Dirty {
     cut: Option<u64>,
@@ -103,8 +103,8 @@ struct Dirty {
 }
 
 impl Zab {
-    /// A member that starts from what an earlier life left (for a fresh cell:
-    /// a [`SnapshotMeta`] with the first membership). All of it counts as durable.
+    /// Starts a member from recovered state, all of which is treated as durable. A new cell passes
+    /// a [`SnapshotMeta`] with the initial membership.
     pub fn start(
         id: NodeId,
         limits: Limits,
@@ -139,7 +139,7 @@ impl Zab {
 }
 
 impl Member<Zab> {
-    /// The write that makes everything of now durable.
+    /// Returns the write that makes all current state durable.
     fn all_seq(&self) -> WriteSeq {
         self.hard_seq.max(self.own.log_seq)
     }
@@ -152,13 +152,12 @@ impl Member<Zab> {
         }
     }
 
-    /// The members whose quorums count now.
+    /// Returns the effective membership for quorums.
     fn voters(&self) -> &Membership {
         &self.own.members.now
     }
 
-    /// Puts entries at the end of the log. The caller has checked the data of
-    /// memberships among them.
+    /// Appends entries to the log. The caller must have validated any configuration entries.
     fn append(&mut self, entries: Entries) {
         let Some(index) = entries.first().map(|e| e.index) else { return };
         for config in entries.configs() {
@@ -171,7 +170,7 @@ impl Member<Zab> {
         self.own.log_seq = self.writes.coming();
     }
 
-    /// Cuts the history from `from` on, because `leader` has another.
+    /// Removes the entries from `from` on, which conflict with `leader`'s history.
     fn truncate(&mut self, from: u64, leader: NodeId) {
         assert!(from > self.own.commit, "what is committed stays");
         assert!(self.own.current < self.own.accepted, "what was acknowledged in this epoch stays");
@@ -210,7 +209,7 @@ impl Member<Zab> {
 
     fn on_disconnected(&mut self, peer: NodeId) {
         match &mut self.lead {
-            // What was in flight is most likely lost; a reconnect means a resync.
+            // In-flight messages were probably lost, so resynchronise after reconnecting.
             Some(lead) => {
                 let session = lead.peers.get_mut(&peer).and_then(|p| p.session.as_mut());
                 if let Some(s) = session.filter(|s| s.phase() == Phase::Replicate) {
@@ -226,7 +225,7 @@ impl Member<Zab> {
         }
     }
 
-    /// What follows from the step's input.
+    /// Does the follow-up work after the step's input.
     fn settle(&mut self) {
         self.refresh_members(false);
         if self.lead.is_some() {
@@ -242,7 +241,7 @@ impl Member<Zab> {
 
     fn emit_commits(&mut self) {
         let mut upto = self.own.commit.min(self.persisted);
-        // That a membership is active is durable before anybody acts on it.
+        // Do not apply a membership entry until its activation is durable.
         if self.writes.done() < self.own.members.active_seq {
             upto = upto.min(self.own.members.active - 1);
         }
@@ -371,7 +370,7 @@ impl Rules for Zab {
         m.plan(change, has_context)
     }
 
-    /// That of an established epoch.
+    /// Returns the leader only if its epoch is established.
     fn leader(m: &Member<Zab>) -> Option<NodeId> {
         match &m.lead {
             Some(_) => (m.role == Role::Leader).then_some(m.id),
@@ -379,7 +378,7 @@ impl Rules for Zab {
         }
     }
 
-    /// Whoever leads is not known to have a quorum yet.
+    /// Resets the follower state. The new leader is not yet known to have a quorum.
     fn leader_changed(m: &mut Member<Zab>, leader: Option<NodeId>) {
         m.own.following = Following::default();
         m.refuse_asked_reads(match leader {

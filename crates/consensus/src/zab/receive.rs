@@ -1,10 +1,10 @@
-//! Whose messages are heard.
+//! Filters and dispatches incoming messages.
 //!
 //! **Invariants**
-//! - A leader is heard only by those who have accepted its epoch from it; others
-//!   say so, if the epoch is not a later one (which asks for a promise by itself).
-//! - What a follower says is heard only by the leader of that epoch, and only
-//!   from a member.
+//! - A node handles a leader's messages only if it has promised that epoch to that leader.
+//!   Otherwise it refuses, unless the epoch is newer (that leader will request a promise anyway).
+//! - A follower's messages are handled only by the leader of their epoch, and only if the sender is
+//!   a member.
 
 use super::Zab;
 use super::message::{Body, Message};
@@ -31,8 +31,8 @@ impl Member<Zab> {
                     self.hear_leader(from);
                     self.receive_from_leader(from, body);
                 } else if epoch <= self.own.accepted {
-                    // Its sender may be a leader that a partition left behind.
-                    // (A later epoch asks for a promise by itself.)
+                    // The sender may be a stale leader that was partitioned. The leader of a later
+                    // epoch will request a promise anyway.
                     let old = epoch < self.own.accepted;
                     let why = if old { VoteRefusal::OldTerm } else { VoteRefusal::AlreadyVoted };
                     self.send(from, Body::Refused { asked: epoch, why }, self.hard_seq);
@@ -42,7 +42,7 @@ impl Member<Zab> {
         }
     }
 
-    /// From the leader whose epoch this node has accepted.
+    /// Handles a message from the leader of the accepted epoch.
     fn receive_from_leader(&mut self, from: NodeId, body: Body) {
         match body {
             Body::Fetch { index, term } => self.on_fetch(from, index, term),
@@ -67,7 +67,7 @@ impl Member<Zab> {
         }
     }
 
-    /// What a follower tells its leader.
+    /// Handles a message from a follower.
     fn receive_as_leader(&mut self, from: NodeId, epoch: u64, body: Body) {
         let known = self.lead.as_mut().filter(|_| epoch == self.own.accepted);
         let Some(peer) = known.and_then(|l| l.peers.get_mut(&from)) else {

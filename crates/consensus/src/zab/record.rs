@@ -1,19 +1,18 @@
-//! Zab's journal records: at most one for each step.
+//! Zab journal records: at most one per step.
 //!
 //! **Invariants**
-//! - Every record starts with the whole hard state, so the newest record always
-//!   holds the newest epochs and commit hint, whatever was dropped before.
-//! - Parts come in the order hard state, boundary, cut, entries, and are
-//!   replayed in that order: a current epoch is never in the journal without the
-//!   history that it stands for (ZOOKEEPER-4643), which is in this record or in
+//! - Every record starts with the full hard state, so the newest record has the newest epochs and
+//!   commit hint even if older records were dropped.
+//! - A record is encoded and replayed in the order hard state, boundary, cut, entries. A current
+//!   epoch is never journaled without its history (ZOOKEEPER-4643), which is in the same record or
 //!   earlier ones.
-//! - A cut removes everything at or above it; entries replace all from their
-//!   first index on.
-//! - The boundary of a [`crate::Output::Forget`] is in a record written in the
-//!   same step. **The driver** drops whole segments only, only such as were
-//!   closed before that record was written, and only once it is durable.
-//! - The stored commit is a hint: replay caps it at the last entry found.
-//! - The first byte's upper two bits are `10`: so records tell whose they are.
+//! - A cut truncates everything at or above its index. Entries replace everything from their first
+//!   index on.
+//! - The boundary of a [`crate::Output::Forget`] is in a record written in the same step. **The
+//!   driver** drops only whole segments that were closed before that record was written, and only
+//!   once the record is durable.
+//! - The stored commit index is a hint: replay caps it at the last entry found.
+//! - The first byte's upper two bits are `10`, which identifies the protocol.
 
 use crate::config::Membership;
 use crate::contract::{Entry, Recovered, SnapshotMeta};
@@ -26,12 +25,12 @@ use std::collections::BTreeMap;
 use synod_base::NodeId;
 use synod_base::codec::{Malformed, Reader, put_varint};
 
-/// What must not be forgotten besides the history.
+/// The persistent state other than the history.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct HardState {
     /// The last epoch that was promised (ZooKeeper's acceptedEpoch).
     pub accepted: u64,
-    /// To whom.
+    /// The node that received the promise.
     pub leader: Option<NodeId>,
     /// The last epoch whose history was acknowledged (currentEpoch).
     pub current: u64,
@@ -42,7 +41,7 @@ pub struct HardState {
 /// The start of the log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Boundary {
-    /// What lies before it.
+    /// Metadata of the compacted prefix.
     pub meta: SnapshotMeta,
     /// Whether entries written before this record are void (a snapshot
     /// replaced a history that did not match).
@@ -56,7 +55,7 @@ pub struct Record {
     pub hard: HardState,
     /// A new start of the log.
     pub boundary: Option<Box<Boundary>>,
-    /// Everything at or above this index was cut off.
+    /// The index from which the log was truncated.
     pub cut: Option<u64>,
     /// Index of the first entry.
     pub first: u64,
@@ -66,7 +65,7 @@ pub struct Record {
 
 /// The upper two bits of the first byte.
 const ZAB: u8 = 0b1000_0000;
-/// Room for what comes before the entries.
+/// Bytes reserved for the record header.
 const HEAD_LEN: usize = 64;
 
 const HAS_BOUNDARY: u8 = 1;
@@ -75,7 +74,7 @@ const HAS_ENTRIES: u8 = 4;
 const HAS_CUT: u8 = 8;
 
 impl Record {
-    /// The bytes of the record.
+    /// Returns the encoded record.
     pub fn to_bytes(&self) -> Bytes {
         let rest = if self.entries.is_empty() { 0 } else { entries_len(&self.entries) };
         let mut out = Vec::with_capacity(HEAD_LEN + rest);
@@ -159,7 +158,7 @@ impl Record {
     }
 }
 
-/// What the records of an earlier life add up to.
+/// The state rebuilt by replaying the journal.
 pub(super) struct Replayed {
     pub hard: HardState,
     pub start: SnapshotMeta,
@@ -222,7 +221,7 @@ pub(super) fn replay(recovered: Recovered) -> Result<Replayed, RecoverError> {
     if recovered.applied > last {
         return Err(RecoverError::AppliedAhead { applied: recovered.applied, last });
     }
-    // An epoch seen in the history is over for everybody else.
+    // An epoch that appears in the history supersedes all earlier epochs.
     let seen = entries.last().map_or(start.term, |e| e.term);
     if seen > hard.accepted {
         (hard.accepted, hard.leader) = (seen, None);

@@ -1,14 +1,14 @@
-//! The start of the log: compaction and snapshots (SNAP).
+//! Log compaction and snapshots (SNAP).
 //!
 //! **Invariants**
-//! - Only entries whose effects are durable in the state leave the log.
-//! - The new start is written, with the membership *as of that index*, before
-//!   the driver is told to forget what lies before it.
-//! - A snapshot holds only what is committed, so it may come from any epoch. It never
-//!   moves anything back; one that agrees with the history keeps the rest of
-//!   it, another replaces it whole.
-//! - It changes neither what was promised nor the current epoch: the leader
-//!   synchronises what follows it like anything else.
+//! - Only entries whose effects are durable in the state machine are dropped.
+//! - The new boundary is written, with the membership *as of that index*, before the driver is told
+//!   to drop older records.
+//! - A snapshot contains only committed state, so it may come from any epoch. It never rolls state
+//!   back. If it matches the history, later entries are kept. Otherwise it replaces the whole
+//!   history.
+//! - A snapshot revokes no promise and does not change the current epoch. The leader synchronises
+//!   the entries after it as usual.
 
 use super::Zab;
 use super::discover::{Peer, Stage};
@@ -41,7 +41,7 @@ impl Member<Zab> {
             joint_until: 0,
         };
         self.own.dirty.boundary = Some(Box::new(Boundary { meta, reset }));
-        // The record that frees older ones must hold everything besides the log.
+        // The record that supersedes older ones must include the hard state.
         self.hard_dirty = true;
     }
 
@@ -52,12 +52,12 @@ impl Member<Zab> {
         let kept_log = self.own.log.term(meta.index) == Some(meta.term);
         if let Some(lead) = &self.lead {
             if lead.own.stage == Stage::Broadcast && !kept_log {
-                // Impossible unless the driver mixed up cells: a leader has it all.
+                // Impossible unless the driver mixed up cells: a leader has every committed entry.
                 return self.event(Event::SnapshotStale { index: meta.index, held: self.emitted });
             }
             if lead.own.stage != Stage::Broadcast && !kept_log {
-                // What it was going to lead with is another history now. The promises
-                // that were given, to it and by it, stay.
+                // The prospective leader's history has been replaced. Promises made to and by this
+                // node remain valid.
                 self.abandon(Some(StandDownReason::HistoryReplaced { index: meta.index }));
             }
         }
@@ -104,7 +104,7 @@ impl Member<Zab> {
         match installed {
             Some(index) => s.probe_after(index.min(last)),
             None => {
-                // Not at once again: what made it fail is most likely still so.
+                // Back off, because the cause of the failure probably persists.
                 peer.session = None;
                 peer.ask_at = now.plus(pause);
             }

@@ -1,19 +1,16 @@
-//! Synchronisation: each follower's history becomes the leader's, by DIFF, TRUNC
-//! or SNAP, and a quorum acknowledges it (NEWLEADER) before the epoch is
-//! established.
+//! Synchronisation: followers adopt the leader's history by DIFF, TRUNC or SNAP. The epoch is
+//! established when a quorum acknowledges NEWLEADER.
 //!
 //! **Invariants**
-//! - A follower that holds the place that the leader names cuts what follows it,
-//!   once, and takes what comes after it; one that does not says which place the
-//!   two may share. It never cuts once the epoch is current: then its history
-//!   is a prefix of the leader's.
-//! - A follower makes the epoch current in a record no earlier than those of
-//!   the history, and acknowledges NEWLEADER when that record is durable; until
-//!   then nothing that it says counts for a commit.
-//! - What is in the history that the epoch begins with is committed by the
-//!   quorum's acknowledgements of NEWLEADER, whatever epoch it is of.
-//! - A gap, a restart or a reconnect leads to a new session from what the
-//!   follower then holds, never to a hole (ZOOKEEPER-4925).
+//! - A follower that has the position named by the leader truncates after it, once, and appends the
+//!   leader's entries. Otherwise it suggests a position that may match. It never truncates once the
+//!   epoch is current, because its history is then a prefix of the leader's.
+//! - A follower journals the current epoch no earlier than the history, and acknowledges NEWLEADER
+//!   when that record is durable. Its earlier acknowledgements do not count towards commits.
+//! - A quorum of NEWLEADER acknowledgements commits the whole initial history, regardless of its
+//!   entries' epochs.
+//! - A gap, restart or reconnect starts a new session from the follower's actual history, and never
+//!   leaves a hole (ZOOKEEPER-4925).
 
 use super::Zab;
 use super::discover::Stage;
@@ -29,12 +26,12 @@ use bytes::Bytes;
 use synod_base::{NodeId, Tick, planted};
 
 impl Member<Zab> {
-    /// Begins to bring a peer in line that holds `rank`.
+    /// Starts synchronising a peer whose history has `rank`.
     pub(super) fn begin_session(&mut self, to: NodeId, rank: Rank) {
         let (start, now) = (self.own.log.start(), self.now);
         let settled = rank.current == self.own.accepted;
         let agree = self.own.log.agree(rank.index, rank.term).0;
-        // The peer checks the epoch of that place itself, as it does with any other.
+        // The peer verifies the epoch at that position, as it does for any other.
         let in_journal = rank.index < start && self.catching_up.covers(to, rank.index);
         let too_old = rank.index < start && !in_journal;
         let at = if settled || in_journal { rank.index.min(self.own.log.last()) } else { agree };
@@ -69,7 +66,7 @@ impl Member<Zab> {
         self.out.push(Output::NeedSnapshot { to });
     }
 
-    /// Sends each peer what it lacks and may be sent.
+    /// Sends each peer its missing entries, within the flow-control limits.
     pub(super) fn stream(&mut self) {
         let Some(lead) = &mut self.lead else { return };
         let (max, commit) = (self.limits.append_bytes_max as u64, self.own.commit);
@@ -106,7 +103,7 @@ impl Member<Zab> {
                     Body::Sync { trunc, prev_index, prev_term, entries }
                 };
                 self.out.push(message_to(self.own.accepted, to, body, WriteSeq(0)));
-                // The end of the history goes with its last part.
+                // Send NEWLEADER with the last part of the initial history.
                 let ends = last >= lead.own.begins_after && peer.told.is_none();
                 if !peer.settled && ends {
                     peer.told = Some(self.now);
@@ -119,7 +116,7 @@ impl Member<Zab> {
         too_old.into_iter().for_each(|(to, next)| self.need_snapshot(to, next));
     }
 
-    /// Repeats NEWLEADER where it, or its answer, may have been lost.
+    /// Resends NEWLEADER if it or its acknowledgement may have been lost.
     pub(super) fn repeat_new_leader(&mut self) {
         let (now, patience) = (self.now, 2 * self.limits.heartbeat_ms);
         let Some(lead) = &mut self.lead else { return };
@@ -135,7 +132,7 @@ impl Member<Zab> {
         }
     }
 
-    /// The leader's history from a place on.
+    /// Handles DIFF or TRUNC from the leader.
     pub(super) fn on_sync(&mut self, from: NodeId, prev: u64, term: u64, entries: Entries) {
         let last = self.own.log.last();
         if !self.own.following.in_sync && self.own.current < self.own.accepted {
@@ -157,7 +154,7 @@ impl Member<Zab> {
         self.take_and_answer(from, prev, entries);
     }
 
-    /// Takes what follows `prev` and says so.
+    /// Appends the entries after `prev` and acknowledges them.
     pub(super) fn take_and_answer(&mut self, from: NodeId, prev: u64, entries: Entries) {
         if let Err(what) = self.take(prev, entries) {
             return self.event(Event::BadMessage { from, what });
@@ -173,7 +170,7 @@ impl Member<Zab> {
         self.send(from, body, after);
     }
 
-    /// Takes over the entries that the history does not have yet.
+    /// Validates the entries and appends those that the history lacks.
     pub(super) fn take(&mut self, prev: u64, entries: Entries) -> Result<(), &'static str> {
         let mut term = self.own.log.last_term();
         for e in entries.iter().filter(|e| e.index > self.own.log.last()) {
@@ -203,7 +200,7 @@ impl Member<Zab> {
         let Some(Phase::Probe { .. }) = probing.map(Progress::phase) else { return };
         let at = self.own.log.agree(index, term).0;
         if index < self.own.log.start() || (at == index && self.own.log.term(at) != Some(term)) {
-            // What is common is not in the log any more.
+            // The common position has been compacted.
             let peer = self.lead.as_mut().and_then(|l| l.peers.get_mut(&from));
             if let Some(s) = peer.and_then(|p| p.session.as_mut()) {
                 s.snapshot();
@@ -219,7 +216,7 @@ impl Member<Zab> {
         }
     }
 
-    /// The leader's epoch begins with the history up to `last`.
+    /// Handles NEWLEADER. The epoch's initial history ends at `last`.
     pub(super) fn on_new_leader(&mut self, from: NodeId, last: u64) {
         if !self.own.following.in_sync {
             return;
@@ -250,7 +247,7 @@ impl Member<Zab> {
         self.count_settled();
     }
 
-    /// Whether a quorum holds the history that the epoch begins with.
+    /// Establishes the epoch once a quorum has its initial history.
     pub(super) fn count_settled(&mut self) {
         let Some(lead) = &self.lead else { return };
         if lead.own.stage != Stage::Synchronisation {
@@ -267,7 +264,7 @@ impl Member<Zab> {
         }
     }
 
-    /// The epoch is established, its history committed; broadcast begins.
+    /// Commits the initial history and starts the broadcast phase.
     fn establish(&mut self) {
         let Some(lead) = &mut self.lead else { return };
         lead.own.stage = Stage::Broadcast;
@@ -299,7 +296,8 @@ impl Member<Zab> {
         }
     }
 
-    /// A peer without a session is asked again, unless a stream to it just failed.
+    /// Requests promises from peers without a session, except after a recently failed snapshot
+    /// transfer.
     pub(super) fn invite_idle(&mut self, now: Tick) {
         let Some(lead) = &self.lead else { return };
         let idle = lead.peers.iter().filter(|(_, p)| p.session.is_none() && now >= p.ask_at);
@@ -308,8 +306,8 @@ impl Member<Zab> {
     }
 }
 
-/// With nothing under way to carry it, a new commit index goes by itself, so
-/// that followers apply at once (reads on them wait for it).
+/// Sends a new commit index separately if no proposal is in flight, so that followers apply
+/// promptly. Follower reads wait for it.
 fn tell_commit(
     to: NodeId,
     peer: &mut super::discover::Peer,
