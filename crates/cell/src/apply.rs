@@ -1,4 +1,4 @@
-//! Committed entries become state; those who waited are answered.
+//! Applies committed entries to the state machine and responds to waiting requests.
 
 use crate::away::LongWork;
 use crate::cell::{Agreed, Cell, CellOutput, Failure, Reply};
@@ -8,21 +8,21 @@ use synod_base::NodeId;
 use synod_consensus::{Entry, EntryKind, Input, Membership};
 use synod_mvcc::{Command, Outcome, State, Store, StoreError};
 
-/// What was agreed on at one place of the log.
+/// A decoded committed entry.
 pub(crate) struct Agreement {
     pub index: u64,
     pub term: u64,
     pub origin: NodeId,
     pub ticket: u64,
     pub commands: Vec<Command>,
-    /// The same as bytes, if somebody watches the cell from outside.
+    /// The encoded commands, kept only if the cell is being observed.
     encoded: Vec<Bytes>,
 }
 
-/// What a command came to: refused by the state, or done.
+/// The result of a command: its outcome, or the state machine's rejection.
 pub(crate) type Applied = Result<Outcome, synod_mvcc::Error>;
 
-/// Reads an entry of the log.
+/// Decodes a log entry.
 pub(crate) fn read(entry: &Entry, observed: bool) -> Result<Agreement, String> {
     let (index, term) = (entry.index, entry.term);
     let broken = |e: &dyn std::fmt::Display| {
@@ -60,7 +60,7 @@ pub(crate) fn read(entry: &Entry, observed: bool) -> Result<Agreement, String> {
     Ok(agreement)
 }
 
-/// The state takes the commands of one entry in. An error is the store's, and fatal.
+/// Applies one entry's commands to the state machine. An error comes from the store and is fatal.
 pub(crate) fn take_in<S: Store>(
     state: &mut State<S>,
     agreement: &Agreement,
@@ -77,8 +77,8 @@ pub(crate) fn take_in<S: Store>(
     Ok(result)
 }
 
-/// Commands that are not long are applied in one turn until they touch so many times the keys of a
-/// long one. Then the next is taken elsewhere.
+/// The inline apply budget, as a multiple of `long_keys`. Once short commands have touched that
+/// many keys, the next one is applied in the background.
 const LONG_TURN: usize = 8;
 
 impl<S: Store> Cell<S> {
@@ -89,9 +89,9 @@ impl<S: Store> Cell<S> {
         }
     }
 
-    /// Applies entries until one has the state sent away; gives how many it took, that one among
-    /// them. The protocol hears of it once its present outputs are all begun: what it then writes
-    /// comes after what it wrote before.
+    /// Applies entries until one must run in the background, and returns the number consumed,
+    /// including that one. The protocol is notified only after all its current outputs have
+    /// started, which keeps its writes in order.
     pub(crate) fn apply_here<'e>(
         &mut self,
         entries: impl Iterator<Item = &'e Entry>,
@@ -100,7 +100,7 @@ impl<S: Store> Cell<S> {
         self.applied_news = true;
         let mut answers = Vec::new();
         let (mut bytes, mut keys) = (0, LONG_TURN * self.limits.long_keys);
-        // Stamps of earlier leaders count for a new one as for everybody.
+        // A new leader treats earlier leaders' lease clock stamps as a follower does.
         let led = self.leads_caught_up();
         let mut taken = 0;
         for entry in entries {
@@ -118,7 +118,7 @@ impl<S: Store> Cell<S> {
             match self.cost(&agreement, keys.min(self.limits.long_keys)) {
                 Ok(Some(cost)) => keys -= cost,
                 Ok(None) => {
-                    // Who waits for what came before is answered first.
+                    // Respond to the preceding requests first.
                     if bytes > 0 {
                         self.publish(bytes, led, &mut answers, out);
                     }
@@ -145,7 +145,7 @@ impl<S: Store> Cell<S> {
         taken
     }
 
-    /// How many keys an entry touches; `None`: more than `most`.
+    /// Returns the number of keys that an entry touches, or `None` if it exceeds `most`.
     fn cost(&self, agreement: &Agreement, most: usize) -> Result<Option<usize>, StoreError> {
         match (&self.state, &agreement.commands[..]) {
             (Some(state), [command]) => state.cost(command, most),
@@ -153,7 +153,7 @@ impl<S: Store> Cell<S> {
         }
     }
 
-    /// Has the state taken elsewhere, where it takes in what would hold the cell up.
+    /// Hands the state machine to the driver to apply a long command in the background.
     fn send_away(&mut self, agreement: Agreement, led: bool, out: &mut Vec<CellOutput>) {
         let Some(state) = self.state.take() else { return };
         self.away.begin(&state, &agreement, led, self.now);
@@ -174,8 +174,7 @@ impl<S: Store> Cell<S> {
         Ok(())
     }
 
-    /// An entry was applied: whoever waited for it is told. `before`: the term of the entry
-    /// before it.
+    /// Responds to the request waiting for an applied entry. `before` is the previous entry's term.
     pub(crate) fn settle(
         &mut self,
         agreement: Agreement,
@@ -200,7 +199,7 @@ impl<S: Store> Cell<S> {
             answers.push(CellOutput::Done { ticket, result });
         }
         if let Some(ticket) = lost {
-            // Another leader's entry took its place, so it will never be.
+            // Another leader's entry took its index, so the request can never commit.
             let result = Err(Failure::Refused(synod_consensus::Refusal::LeaderChanged));
             answers.push(CellOutput::Done { ticket, result });
         }
@@ -209,7 +208,7 @@ impl<S: Store> Cell<S> {
         }
     }
 
-    /// One atomic batch to the store; then, and only then, the answers.
+    /// Commits the batch atomically to the store, and only then emits the responses.
     fn publish(
         &mut self,
         bytes: usize,
@@ -224,7 +223,7 @@ impl<S: Store> Cell<S> {
         }
     }
 
-    /// Readers see what was applied: now it may be told.
+    /// Emits the revisions and responses, now that readers can see the applied entries.
     pub(crate) fn is_published(
         &mut self,
         revisions: Vec<synod_mvcc::Revision>,
@@ -249,7 +248,7 @@ impl<S: Store> Cell<S> {
         self.drive(Input::Applied { index, durable: self.synced.min(index) }, out);
     }
 
-    /// Asks for the store to be made durable when enough has gathered.
+    /// Requests a store sync once enough bytes or time have accumulated.
     pub(crate) fn maybe_sync(&mut self, out: &mut Vec<CellOutput>) {
         let due = self.unsynced_bytes >= self.limits.sync_bytes
             || (self.unsynced_bytes > 0 && self.now.since(self.last_sync) >= self.limits.sync_ms);

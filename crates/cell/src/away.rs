@@ -1,14 +1,15 @@
-//! Long commands: the state takes them in elsewhere, and the cell goes on without it.
+//! Applies long commands in the background while the cell keeps running.
 //!
-//! A deletion of a million keys takes seconds. A leader that did it in one of its steps would be
-//! held for dead. So the driver gets the whole state ([`LongWork`]), runs the work where it holds
-//! nobody up, and brings the state back.
+//! Deleting a million keys takes seconds, and a leader that did so within a step would appear dead.
+//! So the driver takes the whole state machine ([`LongWork`]), runs the command in the background
+//! and returns the state machine.
 //!
 //! **Invariants**
-//! - While the state is away, what is agreed on waits in order, and nothing else changes the state.
-//! - A renewal of leases does not wait: it is answered once it is agreed on, if nothing before it
-//!   in the log can begin or end these leases. The leader ends leases only when it has the state,
-//!   and has taken in all renewals that were answered.
+//! - During background work, committed entries queue in order and nothing else modifies the state
+//!   machine.
+//! - A lease renewal does not wait. It is answered on commit, unless an earlier unapplied entry
+//!   could create or end its leases. The leader expires leases only when it has the state machine
+//!   and has applied all answered renewals.
 
 use crate::apply::{Agreement, Applied, read, take_in};
 use crate::cell::{Cell, CellOutput, Reply};
@@ -19,17 +20,17 @@ use synod_base::Tick;
 use synod_consensus::Entry;
 use synod_mvcc::{Command, Event, Outcome, Revision, State, Store};
 
-/// A long command, and the state that is to take it in.
+/// A long command and the state machine to apply it to.
 pub struct LongWork<S: Store> {
     state: State<S>,
     agreement: Agreement,
 }
 
-/// The state, with what became of the command.
+/// The state machine and the result of the long command.
 pub struct LongWorkDone<S: Store> {
     state: State<S>,
     agreement: Agreement,
-    /// Its result, what came of it, and about how many bytes of the state that takes.
+    /// The result, the new revisions and the approximate number of bytes written.
     done: Result<(Applied, Vec<Revision>, usize), String>,
 }
 
@@ -38,7 +39,7 @@ impl<S: Store> LongWork<S> {
         LongWork { state, agreement }
     }
 
-    /// Does it, which may take seconds. Readers see the outcome as a whole.
+    /// Applies the command, which may take seconds. Readers see its effects atomically.
     pub fn run(self) -> LongWorkDone<S> {
         let LongWork { mut state, agreement } = self;
         let done = take_in(&mut state, &agreement).and_then(|result| {
@@ -49,7 +50,7 @@ impl<S: Store> LongWork<S> {
         LongWorkDone { state, agreement, done }
     }
 
-    /// The state without the work, when the member's life ends.
+    /// Returns the state machine without applying the command, for shutdown.
     pub fn into_state(self) -> State<S> {
         self.state
     }
@@ -61,8 +62,8 @@ impl<S: Store> fmt::Debug for LongWorkDone<S> {
     }
 }
 
-/// What a cell knows while its state is away. It stays until nothing waits: each entry is read
-/// once for it, however often the state leaves again.
+/// The cell's bookkeeping during background work. It is kept until the queue is empty, so each
+/// entry is scanned once however many long commands follow.
 #[derive(Default)]
 pub(crate) struct Away {
     pub applied: u64,
@@ -71,19 +72,20 @@ pub(crate) struct Away {
     seen_term: u64,
     /// The latest stamp of the lease clock that was seen.
     clock: u64,
-    /// This member led when the work began, and had applied all before it.
+    /// Whether this member was a caught-up leader when the work began.
     led: bool,
     since: Tick,
-    /// Agreed on since.
+    /// Committed entries that wait to be applied.
     waiting: VecDeque<Entry>,
-    /// Leases, and the last entry that begins or ends each. They are unsure until it is applied.
+    /// The index of the last entry that creates or ends each lease. The lease's state is uncertain
+    /// until that entry is applied.
     unsure: BTreeMap<i64, u64>,
-    /// The last entry that changes users or rights.
+    /// The index of the last entry that changes users or permissions.
     rights_change: u64,
 }
 
 impl Away {
-    /// The state leaves, to take this in.
+    /// Records the start of background work on `agreement`.
     pub fn begin<S: Store>(
         &mut self,
         state: &State<S>,
@@ -99,7 +101,7 @@ impl Away {
         self.see(agreement);
     }
 
-    /// Sees an entry that is not applied yet. Whether it has a stamp of the lease clock.
+    /// Scans an unapplied entry and returns whether it carries a lease clock stamp.
     fn see(&mut self, agreement: &Agreement) -> bool {
         self.seen_term = self.seen_term.max(agreement.term);
         agreement.commands.iter().for_each(|command| self.note(agreement.index, command));
@@ -108,7 +110,7 @@ impl Away {
         stamp.is_some()
     }
 
-    /// Sees what a command that is not applied yet will change.
+    /// Records the leases and permissions that an unapplied command will change.
     fn note(&mut self, index: u64, command: &Command) {
         let ids = match command {
             Command::LeaseGrant { id, .. } | Command::LeaseRevoke { id } => {
@@ -128,24 +130,25 @@ impl Away {
         }
     }
 
-    /// Whether nothing that is not applied begins or ends this lease.
+    /// Returns whether no unapplied entry creates or ends this lease.
     fn is_sure_of(&self, lease: i64) -> bool {
         self.unsure.get(&lease).is_none_or(|index| *index <= self.applied)
     }
 }
 
-/// About how many bytes of the state an event takes.
+/// Returns the approximate stored size of an event.
 fn written(event: &Event) -> usize {
     event.kv.key.len() + event.kv.value.len() + 100
 }
 
 impl<S: Store> Cell<S> {
-    /// The work that [`CellOutput::Apply`] speaks of. Run it and give it to [`Cell::worked`].
+    /// Takes the work announced by [`CellOutput::Apply`]. Run it and pass the result to
+    /// [`Cell::worked`].
     pub fn take_work(&mut self) -> Option<LongWork<S>> {
         self.long_work.take()
     }
 
-    /// The state comes back. Call [`Cell::turn`] afterwards, as for any input.
+    /// Returns the state machine to the cell. Call [`Cell::turn`] afterwards, as for any input.
     pub fn worked(&mut self, now: Tick, work: LongWorkDone<S>, out: &mut Vec<CellOutput>) {
         self.now = now;
         let LongWorkDone { state, agreement, done } = work;
@@ -160,13 +163,13 @@ impl<S: Store> Cell<S> {
         out.push(CellOutput::Event(CellEvent::AppliedApart { index, took_ms }));
         let mut answers = Vec::new();
         self.settle(agreement, result, revision, before, &mut answers);
-        // What changes no key is in the state too, and has to become durable.
+        // A command that changes no key must also become durable.
         self.is_published(revisions, written + 32, led, &mut answers, out);
         self.take_up(out);
         self.tell_news(out);
     }
 
-    /// Applies what waited, until something has the state sent away again.
+    /// Applies the queued entries until another one must run in the background.
     fn take_up(&mut self, out: &mut Vec<CellOutput>) {
         let mut waiting = std::mem::take(&mut self.away.waiting);
         let taken = self.apply_here(waiting.iter(), out);
@@ -176,15 +179,15 @@ impl<S: Store> Cell<S> {
         }
         waiting.drain(..taken);
         self.away.waiting = waiting;
-        // The state told an older clock than what waits.
+        // The state machine reported an older lease clock than the queued entries carry.
         let leads = self.knows_clock();
         self.duties.heard(self.away.clock, leads, self.now);
     }
 
-    /// The state is away: what was agreed on waits for it.
+    /// Queues committed entries during background work.
     pub(crate) fn put_off(&mut self, entries: &[Entry], out: &mut Vec<CellOutput>) {
         for entry in entries {
-            // One that cannot be read is found when it is applied.
+            // An undecodable entry is reported when it is applied.
             if let Ok(agreement) = read(entry, false) {
                 self.answer_renewal(&agreement, out);
                 let leads = self.knows_clock();
@@ -197,8 +200,8 @@ impl<S: Store> Cell<S> {
         }
     }
 
-    /// Whether this node leads, and has heard every stamp of the lease clock that earlier leaders
-    /// gave. It need not have applied them.
+    /// Returns whether this node is the leader and has seen all earlier leaders' lease clock
+    /// stamps, applied or not.
     pub(crate) fn knows_clock(&self) -> bool {
         let seen = self.state.as_ref().map_or(self.away.seen_term, State::applied_term);
         self.leads() && seen == self.status.term

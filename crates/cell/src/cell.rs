@@ -1,8 +1,8 @@
-//! The cell itself: its inputs and outputs, and the turn that binds them.
+//! The cell, its inputs and outputs, and its turn loop.
 //!
-//! A driver feeds any number of inputs with [`Cell::step`] and then calls
-//! [`Cell::turn`] once: proposals and reads that came in one turn share one
-//! journal write, one append per peer and one barrier.
+//! A driver feeds any number of inputs with [`Cell::step`] and then calls [`Cell::turn`] once. The
+//! proposals and reads of one turn share one journal write, one append per peer and one read
+//! barrier.
 
 use crate::away::{Away, LongWork};
 use crate::envelope::Work;
@@ -28,35 +28,36 @@ use synod_mvcc::{
 /// Bounds and timings of a cell. Times in milliseconds.
 #[derive(Clone, Debug)]
 pub struct CellLimits {
-    /// The protocol's.
+    /// The consensus protocol's limits.
     pub consensus: Limits,
-    /// A request that is not answered by then is given up as unknown.
+    /// The request timeout.
     pub request_ms: u64,
-    /// Most bytes of requests that wait at this node.
+    /// Maximum bytes of pending requests on this node.
     pub waiting_bytes_max: usize,
-    /// Most requests that wait at this node.
+    /// Maximum number of pending requests on this node.
     pub waiting_max: usize,
     /// Committed bytes applied in one atomic batch.
     pub apply_batch_bytes: usize,
-    /// The state's copy is made durable after this many applied bytes...
+    /// The store is synced after this many applied bytes.
     pub sync_bytes: usize,
-    /// ...or after this long, whichever is first. Each time writes what changed meanwhile,
-    /// all leases that were renewed among it, and has it merged.
+    /// The store is also synced after this interval. Each sync writes all changes, including every
+    /// renewed lease, which must then be merged.
     pub sync_ms: u64,
     /// Logical bytes of the keyspace at which writes are refused; 0: no quota.
     pub quota_bytes: u64,
-    /// Keys that may be written or looked at in one step. A command that needs more is applied
-    /// beside the cell ([`CellOutput::Apply`]).
+    /// Maximum keys read or written in one step. A larger command is applied in the background
+    /// ([`CellOutput::Apply`]).
     pub long_keys: usize,
     /// Records of superseded versions removed in one turn.
     pub compact_budget: usize,
-    /// Bytes of a snapshot's piece, about. Sane: 64 KiB to 4 MiB.
+    /// Approximate size of a snapshot chunk. Reasonable values are 64 KiB to 4 MiB.
     pub snapshot_piece_bytes: usize,
-    /// Pieces of a snapshot on their way at once.
+    /// Maximum snapshot chunks in flight.
     pub snapshot_window: usize,
-    /// A peer's silence after which a snapshot's stream is given up.
+    /// The idle timeout of a snapshot transfer.
     pub snapshot_idle_ms: u64,
-    /// The lease clock stands still until [`Cell::resume_leases`]: clients cannot reach this node yet.
+    /// Pauses the lease clock until [`Cell::resume_leases`], because clients cannot reach this node
+    /// yet.
     pub leases_paused: bool,
 }
 
@@ -81,141 +82,142 @@ impl Default for CellLimits {
     }
 }
 
-/// What happens to a cell.
+/// An input to a cell.
 #[derive(Debug)]
 pub enum CellInput {
     /// Time passed.
     Tick,
     /// A peer's message.
     Peer {
-        /// Who sent it.
+        /// The sender.
         from: NodeId,
-        /// What it says.
+        /// The message.
         message: PeerMessage,
     },
-    /// A client's write. Tickets are unique over all lives of the node.
+    /// A client's write. Tickets are unique across restarts of the node.
     Propose {
-        /// The driver's number.
+        /// The driver's request ID.
         ticket: u64,
-        /// The work.
+        /// The command or membership change.
         work: Work,
     },
-    /// A client's linearizable read asks when it may look.
+    /// A client's linearizable read, which waits for a read barrier.
     Read {
-        /// The driver's number.
+        /// The driver's request ID.
         ticket: u64,
     },
-    /// Hand over leadership.
+    /// A request to transfer leadership.
     Transfer {
-        /// The driver's number.
+        /// The driver's request ID.
         ticket: u64,
-        /// To whom.
+        /// The target, or `None` for the most up-to-date voter.
         to: Option<NodeId>,
     },
-    /// The journal holds every write up to this one.
+    /// Every journal write up to this one is durable.
     Persisted(WriteSeq),
-    /// The store's copy is durable up to this applied index.
+    /// The store is durable up to this applied index.
     StateSynced(u64),
     /// The keys were counted.
     Counted(Counted),
     /// A job of [`CellOutput::ReadSnapshot`] is done.
     SnapshotRead(SnapshotPieces),
-    /// The answer to [`CellOutput::ReadJournal`].
+    /// The response to [`CellOutput::ReadJournal`].
     JournalRead {
-        /// The peer that it was read for.
+        /// The peer that needs the entries.
         to: NodeId,
-        /// The first index that was asked for.
+        /// The first requested index.
         from: u64,
-        /// Entries from there on; none if the read failed.
+        /// Entries starting at `from`; empty if the read failed.
         entries: Entries,
     },
     /// The connection to a peer was lost.
     Disconnected(NodeId),
-    /// Requests that were sent to this peer of late may be lost, though nothing else shows that.
+    /// Requests recently forwarded to this peer may have been lost without a disconnect, and should
+    /// be resent.
     Again(NodeId),
 }
 
-/// What a cell answers a request.
+/// A cell's response to a successful request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reply {
     /// The command was applied.
     Applied {
-        /// What it answered.
+        /// The command's result.
         outcome: Outcome,
-        /// The store's revision then.
+        /// The store's revision after the command.
         revision: i64,
-        /// The ballot it was agreed on in.
+        /// The ballot of the entry.
         term: u64,
     },
-    /// Look now: what is published is recent enough.
+    /// The read may proceed, because the published state is recent enough.
     ReadNow,
-    /// Done (transfers).
+    /// The leadership transfer completed.
     Done,
 }
 
-/// Why a request was not answered.
+/// The reason why a request failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Failure {
-    /// The state refused it; nothing was changed.
+    /// The state machine rejected the request; nothing was changed.
     State(synod_mvcc::Error),
-    /// Consensus refused it; nothing was changed.
+    /// The consensus protocol refused the request; nothing was changed.
     Refused(Refusal),
-    /// It never reached the log within its time; nothing was changed.
+    /// The request timed out before reaching the log; nothing was changed.
     TimedOut,
-    /// It may or may not take effect.
+    /// The request may or may not take effect.
     Unknown,
 }
 
-/// What a cell wants done.
+/// An action for the driver.
 #[derive(Debug)]
 pub enum CellOutput {
     /// Append to the journal.
     Write {
-        /// Its number.
+        /// The write's sequence number.
         seq: WriteSeq,
-        /// What it holds; whoever writes it encodes it, into its own buffer.
+        /// The record, which the writer encodes into its own buffer.
         record: Record,
     },
-    /// Send now; what it relies on is durable.
+    /// Send a message now. The writes that it depends on are durable.
     Send {
-        /// To whom.
+        /// The recipient.
         to: NodeId,
-        /// What.
+        /// The message.
         message: PeerMessage,
     },
-    /// Answer a request.
+    /// Respond to a request.
     Done {
-        /// The driver's number.
+        /// The driver's request ID.
         ticket: u64,
-        /// The answer.
+        /// The response.
         result: Result<Reply, Failure>,
     },
     /// These revisions were published (for watches), in order.
     Revisions(Vec<Revision>),
-    /// The past was replaced (a snapshot was installed): watches must look again.
+    /// A snapshot replaced the state, so watches must resynchronise.
     Replaced,
-    /// Make the store's copy durable, then say [`CellInput::StateSynced`].
+    /// Sync the store, then report [`CellInput::StateSynced`].
     SyncState {
-        /// The applied index that it will hold.
+        /// The applied index that the sync makes durable.
         index: u64,
     },
-    /// Take [`Cell::take_work`], run it beside everything else, then call [`Cell::worked`].
+    /// Call [`Cell::take_work`], run the work in the background, then call [`Cell::worked`].
     Apply,
-    /// Run this beside everything else, then say [`CellInput::Counted`].
+    /// Run this in the background, then report [`CellInput::Counted`].
     CountKeys(Count),
-    /// Run this beside everything else, then say [`CellInput::SnapshotRead`].
+    /// Run this in the background, then report [`CellInput::SnapshotRead`].
     ReadSnapshot(SnapshotJob),
-    /// Journal records that only concern indexes up to this may go.
+    /// Journal records that only concern indexes up to `upto` may be dropped.
     Forget {
         /// The index.
         upto: u64,
     },
-    /// Keep old journal records for a peer, as far as there is room ([`Output::KeepJournal`]).
+    /// Retain old journal records for a peer, as far as space allows ([`Output::KeepJournal`]).
     KeepJournal {
-        /// The lowest index to keep; `None`: nothing.
+        /// The lowest index to retain, or `None` to retain nothing.
         from: Option<u64>,
     },
-    /// Read entries beside everything else ([`Output::ReadJournal`]), then say
+    /// Read entries in the background ([`Output::ReadJournal`]), then report
     /// [`CellInput::JournalRead`].
     ReadJournal {
         /// The peer that needs them.
@@ -227,38 +229,38 @@ pub enum CellOutput {
     },
     /// The membership changed.
     Members(Membership),
-    /// A peer asks for, or told, a hash of the keyspace.
+    /// A peer requested or reported a keyspace hash.
     Hash {
         /// The peer.
         peer: NodeId,
         /// [`PeerMessage::HashAsk`] or [`PeerMessage::HashTell`].
         message: PeerMessage,
     },
-    /// A decision was made.
+    /// A decision, for logs and metrics.
     Event(CellEvent),
-    /// The node must stop: going on could break a promise.
+    /// The node must stop, because continuing could violate safety.
     Fatal(String),
 }
 
-/// An entry of the log as it was applied.
+/// An applied log entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Agreed {
     /// Its index.
     pub index: u64,
     /// The ballot it was proposed in.
     pub term: u64,
-    /// Who took the request; 0: nobody.
+    /// The node that received the request, or 0 for none.
     pub origin: NodeId,
-    /// Its number there.
+    /// The request's ID on that node.
     pub ticket: u64,
-    /// The encoded commands; none for an entry without.
+    /// The encoded commands, if any.
     pub commands: Vec<Bytes>,
 }
 
-/// Where a cell stands.
+/// A cell's current status.
 #[derive(Clone, Debug)]
 pub struct CellStatus {
-    /// The protocol's view.
+    /// The consensus protocol's status.
     pub consensus: Status,
     /// The store's revision.
     pub revision: i64,
@@ -270,7 +272,7 @@ pub struct CellStatus {
     pub logical_size: u64,
     /// Requests waiting here.
     pub waiting: usize,
-    /// What the other members have bound themselves to, as far as this one knows.
+    /// The other members' durable state, as observed by this member.
     pub pledges: Vec<(NodeId, Pledge)>,
     /// The snapshots that this member is sending.
     pub snapshots: Vec<SnapshotProgress>,
@@ -281,19 +283,19 @@ pub struct Cell<S: Store> {
     pub(crate) id: NodeId,
     pub(crate) limits: CellLimits,
     pub(crate) core: Box<dyn Consensus>,
-    /// `None` while it takes in a long command elsewhere.
+    /// The state machine, or `None` while it applies a long command in the background.
     pub(crate) state: Option<State<S>>,
     pub(crate) away: Away,
-    /// The state on its way to the driver.
+    /// Background work that the driver has not taken yet.
     pub(crate) long_work: Option<LongWork<S>>,
     pub(crate) reader: Reader<S::View>,
-    /// Not given to the state yet.
+    /// A key count not yet passed to the state machine.
     counted: Option<Counted>,
     pub(crate) requests: Requests,
     pub(crate) reads: Reads,
     pub(crate) duties: LeaseDuties,
     pub(crate) transfers: Transfers<S::View>,
-    /// Streams that ended, not yet told to the protocol.
+    /// Finished snapshot transfers not yet reported to the protocol.
     pub(crate) snapshots_ended: Vec<(NodeId, Option<u64>)>,
     /// Messages that wait for a write, in order of that write.
     gated: VecDeque<(WriteSeq, Outgoing)>,
@@ -304,14 +306,14 @@ pub struct Cell<S: Store> {
     pub(crate) last_sync: Tick,
     /// The latest status of the core, refreshed each turn.
     pub(crate) status: Status,
-    /// The protocol made a step since `status` was asked for.
+    /// Whether the protocol has stepped since `status` was refreshed.
     stepped: bool,
     pledges: Pledges,
     pub(crate) now: Tick,
-    /// The state moved on and the protocol does not know yet.
+    /// Whether the applied index has advanced since the protocol was last notified.
     pub(crate) applied_news: bool,
     core_out: Outputs,
-    /// What was applied, for who watches the cell from outside; `None`: nobody.
+    /// The applied entries, or `None` if the cell is not being observed.
     pub(crate) observed: Option<Vec<Agreed>>,
 }
 
@@ -370,7 +372,7 @@ impl<S: Store> Cell<S> {
         })
     }
 
-    /// Takes one input. Call [`Cell::turn`] after the last one at hand.
+    /// Processes one input. Call [`Cell::turn`] after the last available input.
     pub fn step(&mut self, now: Tick, input: CellInput, out: &mut Vec<CellOutput>) {
         self.now = now;
         match input {
@@ -408,7 +410,7 @@ impl<S: Store> Cell<S> {
         }
     }
 
-    /// Ends a turn: what was gathered goes to the protocol at once.
+    /// Ends a turn and passes the batched requests to the protocol.
     pub fn turn(&mut self, out: &mut Vec<CellOutput>) {
         self.refresh();
         self.flush_requests(out);
@@ -436,7 +438,7 @@ impl<S: Store> Cell<S> {
         }
     }
 
-    /// The number of keys is known from now on, once the state is here.
+    /// Passes a finished key count to the state machine, unless background work holds it.
     fn take_count(&mut self, out: &mut Vec<CellOutput>) {
         if let Some(state) = &mut self.state
             && let Some(counted) = self.counted.take()
@@ -468,7 +470,7 @@ impl<S: Store> Cell<S> {
         }
     }
 
-    /// Sees where the protocol stands now.
+    /// Refreshes the cached protocol status.
     pub(crate) fn refresh(&mut self) {
         if std::mem::take(&mut self.stepped) {
             self.status = self.core.status();
@@ -476,7 +478,7 @@ impl<S: Store> Cell<S> {
         }
     }
 
-    /// One step of the protocol, with what it wants done.
+    /// Steps the protocol and handles its outputs.
     pub(crate) fn drive(&mut self, input: Input, out: &mut Vec<CellOutput>) {
         let mut outputs = std::mem::take(&mut self.core_out);
         self.core.step(self.now, input, &mut outputs);
@@ -512,7 +514,7 @@ impl<S: Store> Cell<S> {
         self.tell_news(out);
     }
 
-    /// The protocol hears how far the state is, and so do those who wait to read.
+    /// Reports the applied index to the protocol and releases the reads that waited for it.
     pub(crate) fn tell_news(&mut self, out: &mut Vec<CellOutput>) {
         if std::mem::take(&mut self.applied_news) {
             self.tell_applied(out);
@@ -547,19 +549,19 @@ impl<S: Store> Cell<S> {
         out.push(CellOutput::Fatal(format!("the state's store failed: {e}")));
     }
 
-    /// Whether this node leads.
+    /// Returns whether this node is the leader.
     pub(crate) fn leads(&self) -> bool {
         self.status.role == Role::Leader
     }
 
-    /// Whether this node leads and has applied an entry of its own ballot: then
-    /// it has heard every stamp of the lease clock that earlier leaders gave,
-    /// and its own reckoning counts from the last of them.
+    /// Returns whether this node is the leader and has applied an entry of its ballot. It has then
+    /// seen all earlier leaders' lease clock stamps, and its lease clock continues from the last
+    /// one.
     pub(crate) fn leads_caught_up(&self) -> bool {
         self.leads() && self.applied_term() == self.status.term
     }
 
-    /// Where it stands.
+    /// Returns the current status.
     pub fn status(&self) -> CellStatus {
         let published = self.reader.published();
         CellStatus {
@@ -574,37 +576,37 @@ impl<S: Store> Cell<S> {
         }
     }
 
-    /// What this member holds of what it has bound itself to.
+    /// Returns this member's ballot, vote stage and last log index.
     pub fn pledge(&self) -> Pledge {
         self.core.pledge()
     }
 
-    /// What a peer has bound itself to, as far as this member knows.
+    /// Returns a peer's durable state, as observed by this member.
     pub fn pledge_of(&self, peer: NodeId) -> Option<Pledge> {
         self.pledges.all().iter().find(|(id, _)| *id == peer).map(|(_, pledge)| *pledge)
     }
 
-    /// The protocol's view as of the last turn.
+    /// Returns the protocol's status as of the last turn.
     pub fn consensus_status(&self) -> &Status {
         &self.status
     }
 
-    /// Membership in force as of the last turn.
+    /// Returns the membership as of the last turn.
     pub fn membership(&self) -> &Membership {
         &self.status.membership
     }
 
-    /// No journal record so far concerns an index above this one.
+    /// Returns the last log index. No journal record so far concerns a higher one.
     pub fn last_index(&self) -> u64 {
         self.status.last
     }
 
-    /// Lease time now by this node's reckoning, ms (exact on the leader).
+    /// Returns this node's estimate of the lease clock in milliseconds (exact on the leader).
     pub fn lease_clock(&self, now: Tick) -> u64 {
         self.duties.clock(now)
     }
 
-    /// Index of the last entry that the state has taken in.
+    /// Returns the applied index.
     pub fn applied(&self) -> u64 {
         self.state.as_ref().map_or(self.away.applied, State::applied)
     }
@@ -613,37 +615,37 @@ impl<S: Store> Cell<S> {
         self.state.as_ref().map_or(self.away.applied_term, State::applied_term)
     }
 
-    /// The state, unless it takes in a long command elsewhere.
+    /// Returns the state machine, unless it is applying a long command in the background.
     pub fn state(&self) -> Option<&State<S>> {
         self.state.as_ref()
     }
 
-    /// What readers see.
+    /// Returns the published state that readers see.
     pub fn published(&self) -> Arc<Published<S::View>> {
         self.reader.published()
     }
 
-    /// From now on everything applied is also kept for [`Cell::take_observed`].
+    /// Starts recording applied entries for [`Cell::take_observed`].
     pub fn observe(&mut self) {
         self.observed = Some(Vec::new());
     }
 
-    /// What was applied since the last call, in order.
+    /// Returns the entries applied since the last call, in order.
     pub fn take_observed(&mut self) -> Vec<Agreed> {
         self.observed.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// The state, when the member's life ends; `None`: the driver has it.
+    /// Returns the state machine at shutdown, or `None` if the driver holds it.
     pub fn into_state(self) -> Option<State<S>> {
         self.state.or_else(|| self.long_work.map(LongWork::into_state))
     }
 
-    /// A handle that always reads what was last published.
+    /// Returns a handle that always reads the latest published state.
     pub fn reader(&self) -> Reader<S::View> {
         self.reader.clone()
     }
 
-    /// Proposes a command that nobody waits for (leader's own duties).
+    /// Proposes a housekeeping command that no client waits for.
     pub(crate) fn propose_own(&mut self, command: &Command) {
         self.requests.push_own(command.encode());
     }

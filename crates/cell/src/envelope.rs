@@ -1,5 +1,4 @@
-//! How a request stands in the log: who took it, its number there, and the
-//! command as its proposer encoded it.
+//! The log format of a request: its origin node, its request ID and the encoded command.
 
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -7,17 +6,17 @@ use synod_base::NodeId;
 use synod_base::codec::{Malformed, Reader, put_bytes, put_varint};
 use synod_consensus::Change;
 
-/// What a node wants the leader to agree on.
+/// A write request for the leader to propose.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Work {
     /// An encoded [`synod_mvcc::Command`].
     Command(Bytes),
-    /// A change of the membership, with the commands that go with it.
+    /// A membership change and its accompanying commands.
     Change(Change, Vec<Bytes>),
 }
 
 impl Work {
-    /// Bytes that it holds on to while it waits.
+    /// Returns the approximate memory used while the request is pending.
     pub fn size(&self) -> usize {
         match self {
             Work::Command(c) => c.len(),
@@ -74,7 +73,7 @@ impl Work {
     }
 }
 
-/// The data of a command entry: `origin`, `ticket`, then the command.
+/// Encodes a command entry: `origin`, `ticket`, then the command.
 pub(crate) fn seal(origin: NodeId, ticket: u64, command: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(command.len() + 20);
     put_varint(&mut out, origin.0);
@@ -83,7 +82,7 @@ pub(crate) fn seal(origin: NodeId, ticket: u64, command: &[u8]) -> Bytes {
     out.into()
 }
 
-/// Opens what [`seal`] closed, sharing the bytes.
+/// Decodes the output of [`seal`] without copying.
 pub(crate) fn open(data: Bytes) -> Result<(NodeId, u64, Bytes), Malformed> {
     let mut r = Reader::new(data);
     let origin = NodeId(r.varint("origin")?);
@@ -91,13 +90,13 @@ pub(crate) fn open(data: Bytes) -> Result<(NodeId, u64, Bytes), Malformed> {
     Ok((origin, ticket, r.rest()))
 }
 
-/// What travels with a configuration entry: who asked, and the commands that
-/// take effect with it (addresses).
+/// The context of a configuration entry: the requester, and the commands that take effect with it
+/// (such as addresses).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ConfigContext {
-    /// Who took the request; 0: nobody waits.
+    /// The node that received the request, or 0 if no client is waiting.
     pub origin: NodeId,
-    /// Its number there.
+    /// The request's ID on that node.
     pub ticket: u64,
     /// Encoded commands, applied in order at the entry's index.
     pub commands: Vec<Bytes>,

@@ -6,98 +6,99 @@ use synod_mvcc::{AlarmKind, Backlog};
 /// A decision of a cell, with its reason.
 #[derive(Clone, PartialEq, Debug)]
 pub enum CellEvent {
-    /// The protocol's.
+    /// An event of the consensus protocol.
     Consensus(Event),
     /// A snapshot is being streamed to a peer that needs entries this node no
     /// longer holds.
     SnapshotStarted {
         /// The peer.
         to: NodeId,
-        /// What it stands for.
+        /// The snapshot's last index.
         index: u64,
     },
-    /// A stream of a snapshot ended.
+    /// A snapshot transfer ended.
     SnapshotEnded {
         /// The peer.
         to: NodeId,
-        /// The index installed there; `None`: it failed.
+        /// The index that the peer installed, or `None` if the transfer failed.
         installed: Option<u64>,
     },
-    /// This node replaced its state by a peer's.
+    /// This node installed a peer's snapshot.
     SnapshotInstalled {
         /// The peer.
         from: NodeId,
-        /// What it stands for.
+        /// The snapshot's last index.
         index: u64,
-        /// The revision it holds.
+        /// The snapshot's revision.
         revision: i64,
     },
-    /// A received snapshot was given up.
+    /// An incoming snapshot was refused or abandoned.
     SnapshotRefused {
         /// The peer.
         from: NodeId,
-        /// Why.
+        /// The reason.
         why: String,
     },
-    /// Leases whose time is up are being ended.
+    /// The leader is revoking expired leases.
     LeasesExpired {
-        /// How many.
+        /// The number of leases.
         count: usize,
     },
     /// An alarm is being raised or cleared.
     AlarmProposed {
-        /// Raised (or cleared).
+        /// Whether the alarm is raised or cleared.
         raise: bool,
-        /// Whose.
+        /// The member that the alarm concerns.
         member: NodeId,
-        /// Which.
+        /// The alarm type.
         kind: AlarmKind,
-        /// Why.
+        /// The reason.
         why: String,
     },
-    /// A long command was applied beside the rest.
+    /// A long command was applied in the background.
     AppliedApart {
-        /// Its place in the log.
+        /// Its log index.
         index: u64,
-        /// How long that took, ms.
+        /// The duration in milliseconds.
         took_ms: u64,
     },
-    /// A request was given up unanswered at its deadline.
+    /// A request timed out.
     RequestTimedOut {
-        /// Whether a leader had placed it in the log.
+        /// Whether the request was in the log or had been sent to a leader.
         placed: bool,
     },
-    /// Commits are held back for the store's upkeep, or not any more.
+    /// The store started or stopped throttling commits to let flushing and merging catch up.
     Slowed {
-        /// What it has before it.
+        /// The store's backlog.
         backlog: Backlog,
-        /// For how long that went on, ms; `None`: it begins.
+        /// The duration of the throttling in milliseconds, or `None` at its start.
         ended_ms: Option<u64>,
     },
-    /// A peer's heartbeats have stopped, as far as their rhythm tells: it has failed, or is
-    /// cut off. Nothing is decided by that.
+    /// The failure detector suspects that a peer is down or partitioned. This is informational and
+    /// triggers no action.
     PeerSuspected {
         /// The peer.
         peer: NodeId,
-        /// How long nothing was heard of it.
+        /// Time since the peer's last heartbeat.
         silence_ms: u64,
-        /// The usual time between its heartbeats.
+        /// The typical heartbeat interval.
         usual_ms: u64,
-        /// How sure it is: minus the logarithm of the probability that it is only late.
+        /// The suspicion level: the negative logarithm of the probability that the peer is merely
+        /// late.
         phi: f64,
     },
-    /// A peer that was suspected was heard again.
+    /// A suspected peer responded again.
     PeerHeard {
         /// The peer.
         peer: NodeId,
-        /// After how long.
+        /// The length of the silence.
         silence_ms: u64,
     },
     /// A joining member is in sync and becomes a voter.
     AutoPromoted {
-        /// Who.
+        /// The promoted member.
         member: NodeId,
-        /// The lost member whose place it takes.
+        /// The lost member that it replaces.
         replaces: Option<NodeId>,
     },
 }

@@ -1,13 +1,11 @@
-//! What a leader does unasked: it ends leases whose time is up, keeps the lease
-//! clock going, and raises and clears the quota's alarm.
+//! The leader's periodic duties: expiring leases, advancing the lease clock, and raising and
+//! clearing the quota alarm.
 //!
-//! The lease clock is a number of milliseconds that the leader stamps into
-//! commands about leases. Whoever applies such a command knows the leader's
-//! clock at that moment and counts on from there with its own monotonic clock,
-//! so a new leader goes on where the old one was: leases keep their remaining
-//! time over a change of leader. What passes between stamp and application is
-//! given to the leases, never taken from them. So is the time in which nobody could renew one: while
-//! there was no leader, its process did not run, or it had not opened its client ports yet.
+//! The lease clock is a millisecond counter that the leader stamps into lease commands. A node that
+//! applies such a command continues from the stamp with its own monotonic clock, so leases keep
+//! their remaining time across a leader change. The delay between stamping and applying can extend
+//! a lease, but never shortens it. Leases are also extended by any time during which they could not
+//! be renewed: there was no leader, its process was paused, or its client ports were not yet open.
 
 use crate::cell::{Cell, CellOutput};
 use crate::event::CellEvent;
@@ -15,34 +13,36 @@ use synod_base::{NodeId, Tick, planted};
 use synod_consensus::Change;
 use synod_mvcc::{AlarmKind, Command, Store};
 
-/// Most leases ended by one command.
+/// Maximum leases expired by one command.
 const EXPIRE_MAX: usize = 500;
-/// Wait before leases are named a second time for ending.
+/// Minimum interval between two expiry commands.
 const EXPIRE_AGAIN_MS: u64 = 500;
-/// How much lease time a restart of all members may give back.
+/// The lease clock's checkpoint interval, which bounds how much a restart of all members extends
+/// leases.
 const CLOCK_EVERY_MS: u64 = 10_000;
 const ALARM_EVERY_MS: u64 = 500;
 const PROMOTE_EVERY_MS: u64 = 500;
-/// How far behind a returning member may be when it takes its place again.
+/// Maximum lag, in entries, at which a rejoining member is promoted.
 const IN_SYNC_ENTRIES: u64 = 1_000;
 
 pub(crate) struct LeaseDuties {
-    /// The lease clock stood here...
+    /// The lease clock's value at time `at`.
     clock: u64,
-    /// ...at this moment.
+    /// The local time at which `clock` was set, shifted by pauses.
     at: Tick,
-    /// Up to here it is known what counts.
+    /// The time up to which pauses have been accounted for.
     seen: Tick,
-    /// The latest stamp that was heard.
+    /// The latest stamp seen.
     stamp: u64,
-    /// A stamp, perhaps not the latest, was applied since.
+    /// Whether any stamp, not necessarily the latest, has been applied since then.
     stamped: bool,
     last_expire: Tick,
-    /// When the quota was looked at last, since this member leads.
+    /// The time of the last quota check in this leadership.
     quota_seen: Option<Tick>,
-    /// The keyspace reached it then.
+    /// Whether the keyspace has been seen to reach the quota.
     over_quota: bool,
-    /// An alarm may be the quota's. Else a client raised it, and it is not taken back.
+    /// Whether an active alarm may stem from the quota. Otherwise a client raised it, and it is not
+    /// cleared automatically.
     quota_alarm: bool,
     last_clock: Tick,
     last_promote: Tick,
@@ -69,8 +69,8 @@ impl LeaseDuties {
         self.clock + now.since(self.at)
     }
 
-    /// Time has passed since this was last called, in which leases were `renewable` or not. Of one
-    /// stretch no more than `most` ms count: who leads and does not run serves nobody.
+    /// Accounts for the time since the last call. The time counts only if leases were `renewable`,
+    /// and for at most `most` ms, because a paused leader serves no renewals.
     pub fn pass(&mut self, now: Tick, renewable: bool, most: u64) {
         let gap = now.since(self.seen);
         self.seen = now;
@@ -78,15 +78,14 @@ impl LeaseDuties {
         self.at = self.at.plus(lost).min(now);
     }
 
-    /// A command with a stamp was applied.
+    /// Records that a stamped command was applied.
     pub fn applied_stamp(&mut self) {
         self.stamped = true;
     }
 
-    /// The state's clock is `clock`. Who leads goes by its own reckoning, which it
-    /// stamps; everybody else takes the state's clock as it is with each stamp that
-    /// was applied (one that the state's clock is ahead of, too), so that its own
-    /// clock's error is that since the last stamp and does not add up over the years.
+    /// Synchronises with the state machine's lease clock. The leader keeps its own clock unless
+    /// `clock` is ahead. Other nodes adopt `clock` after each applied stamp, even an outdated one,
+    /// so that local drift never accumulates.
     pub fn heard(&mut self, clock: u64, leads: bool, now: Tick) {
         let stamped = std::mem::take(&mut self.stamped);
         if clock == self.stamp && (leads || !stamped) {
@@ -119,12 +118,12 @@ impl<S: Store> Cell<S> {
         self.promote_joiners(out);
     }
 
-    /// Whether lease time stands still because clients cannot reach this node yet.
+    /// Returns whether the lease clock is paused because clients cannot reach this node yet.
     pub fn leases_paused(&self) -> bool {
         self.limits.leases_paused
     }
 
-    /// Lets lease time run. A pause only makes leases longer, so clients still give up first.
+    /// Resumes the lease clock. A pause only extends leases, so clients still time out first.
     pub fn resume_leases(&mut self) {
         self.limits.leases_paused = false;
     }
@@ -159,7 +158,7 @@ impl<S: Store> Cell<S> {
         }
     }
 
-    /// From now on the keyspace may have so many logical bytes; 0: no quota.
+    /// Sets the keyspace quota in logical bytes. 0 disables it.
     pub fn set_quota(&mut self, bytes: u64) {
         self.limits.quota_bytes = bytes;
     }
@@ -167,7 +166,8 @@ impl<S: Store> Cell<S> {
     fn watch_quota(&mut self, out: &mut Vec<CellOutput>) {
         let Some(state) = &self.state else { return };
         let (size, quota) = (state.logical_size(), self.limits.quota_bytes);
-        // The moment that it is used up is not waited for: writers go on until it is known.
+        // React immediately on reaching the quota, because writes continue until the alarm is
+        // raised.
         let over = quota > 0 && size >= quota;
         let now_over = over && !std::mem::replace(&mut self.duties.over_quota, over);
         let lately = |seen| self.now.since(seen) < ALARM_EVERY_MS;
@@ -178,8 +178,8 @@ impl<S: Store> Cell<S> {
         let alarms = state.alarms().iter();
         let raised = alarms.filter(|(_, kind)| *kind == AlarmKind::NoSpace);
         let raised: Vec<NodeId> = raised.map(|(member, _)| *member).collect();
-        // What is there when a member begins to lead, another leader may have raised. Once
-        // the quota was used up its alarm may still be on its way, whatever the size is now.
+        // An alarm that exists when leadership begins may come from another leader. Once the quota
+        // was reached, its alarm may still be in flight regardless of the current size.
         let before = if is_first { !raised.is_empty() } else { self.duties.quota_alarm };
         self.duties.quota_alarm = over || before;
         if over && raised.is_empty() {
@@ -206,9 +206,9 @@ impl<S: Store> Cell<S> {
         self.propose_own(&Command::Alarm { raise, member, kind });
     }
 
-    /// A learner with the peer addresses of a voter is that voter come back
-    /// without its disk, under a new id (its old promises are lost). Once it is
-    /// in sync it takes the lost one's place, in one joint change.
+    /// Promotes rejoining members. A learner with a voter's peer URLs is that voter after losing
+    /// its disk, under a new ID because its promises are lost. Once in sync, it replaces the old
+    /// voter in one joint change.
     fn promote_joiners(&mut self, out: &mut Vec<CellOutput>) {
         if self.now.since(self.duties.last_promote) < PROMOTE_EVERY_MS {
             return;

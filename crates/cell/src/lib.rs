@@ -1,19 +1,17 @@
-//! One replicated keyspace: a protocol, the state it agrees on, and the
-//! requests that wait for either.
+//! One replicated keyspace: a consensus protocol, its state machine and the pending requests.
 //!
-//! **Why a crate**: this is the whole of a member but its shell. It has no
-//! clock, thread, file or socket, so the simulator runs it as it is.
+//! **Why a crate**: this is a complete member without I/O. It has no clock, thread, file or socket,
+//! so the simulator runs it unchanged.
 //!
 //! **Invariants**
-//! - A request is answered at most once, and every request is answered: with
-//!   its outcome, a refusal that says nothing was changed, or "unknown" once
-//!   its deadline has passed.
-//! - A write is answered by the node that took it, after that node applied and
-//!   published it: a client that then reads there sees it.
-//! - A message leaves only when the journal holds what it relies on.
-//! - What is buffered is bounded by [`CellLimits`].
+//! - Every request gets exactly one response: its outcome, a refusal that guarantees nothing
+//!   changed, or "unknown" after its deadline.
+//! - The node that received a write responds after applying and publishing it, so a subsequent read
+//!   on that node sees the write.
+//! - A message is sent only after the journal writes that it depends on are durable.
+//! - All buffers are bounded by [`CellLimits`].
 //!
-//! **Must not know**: protobuf, HTTP, which store or disk is beneath.
+//! **Must not know**: protobuf, HTTP, the underlying store or disk.
 
 mod apply;
 mod away;

@@ -1,4 +1,4 @@
-//! What members of a cell say to each other beside the protocol's messages.
+//! Messages between the members of a cell.
 
 use crate::envelope::Work;
 use bytes::Bytes;
@@ -6,71 +6,70 @@ use synod_base::NodeId;
 use synod_base::codec::{Malformed, Reader, put_bytes, put_varint};
 use synod_consensus::{Message, Refusal};
 
-/// Which [`PeerMessage::Forward`] it was: the sender's life, and its number in
-/// that life, from 1. A network may bring one twice or late; it counts once.
+/// Identifies a [`PeerMessage::Forward`], so that duplicated or delayed messages are processed at
+/// most once.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct ForwardId {
-    /// Drawn anew at each start of the sender.
+    /// The sender's incarnation, chosen randomly at each start.
     pub life: u64,
-    /// Growing by one.
+    /// The sequence number within the incarnation, starting at 1.
     pub number: u64,
 }
 
-/// What became of one forwarded ticket: with which message it came, and the
-/// (index, term) where it stands or why it was not proposed.
+/// The result of forwarding one request: the message ID, the ticket, and either the entry's (index,
+/// term) or the reason it was not proposed.
 pub type Verdict = (ForwardId, u64, Result<(u64, u64), Refusal>);
 
 /// A message from one member of a cell to another.
 #[derive(Clone, PartialEq, Debug)]
 pub enum PeerMessage {
-    /// The protocol's.
+    /// A message of the consensus protocol.
     Consensus(Message),
-    /// Please propose these in this ballot, or not at all: (ticket at the
-    /// sender, work). Bound to the ballot so that one that is read late, after
-    /// the sender gave it to another leader, is not proposed a second time.
+    /// Forwards (ticket, work) pairs to the leader. They may be proposed only in this ballot, so
+    /// that a delayed message cannot duplicate a request that was resent to another leader.
     Forward {
         /// The ballot.
         term: u64,
-        /// Which message this is.
+        /// The message ID, for deduplication.
         id: ForwardId,
         /// The requests.
         items: Vec<(u64, Work)>,
     },
-    /// What became of forwarded work: it stands at (index, term), or was not
-    /// proposed at all.
+    /// The leader's response to `Forward`.
     Forwarded(Vec<Verdict>),
-    /// A piece of a snapshot.
+    /// A snapshot chunk.
     SnapshotChunk {
-        /// The sender's number of the stream.
+        /// The sender's stream ID.
         stream: u64,
-        /// The piece's number, from 0.
+        /// The chunk number, starting at 0.
         number: u64,
-        /// Whether it is the last.
+        /// Whether this is the last chunk.
         last: bool,
-        /// Its bytes.
+        /// The chunk's data.
         bytes: Bytes,
     },
-    /// What a receiver has of a snapshot.
+    /// The receiver's acknowledgement of snapshot chunks.
     SnapshotAck {
-        /// The sender's number of the stream.
+        /// The sender's stream ID.
         stream: u64,
-        /// The next piece that it wants.
+        /// The next expected chunk.
         next: u64,
-        /// Set when all is installed: the index it stands for.
+        /// The installed index, once the snapshot is complete.
         installed: Option<u64>,
-        /// The receiver gave the stream up.
+        /// Whether the receiver aborted the transfer.
         failed: bool,
     },
-    /// What is your hash of the keyspace at this revision?
+    /// Requests the keyspace hash at a revision.
     HashAsk {
         /// The revision.
         revision: i64,
     },
-    /// The answer; `None` if the revision is not there (yet, or any more).
+    /// The response to `HashAsk`.
     HashTell {
         /// The revision.
         revision: i64,
-        /// Hash and the compacted revision it was computed over.
+        /// The hash and the compacted revision that it was computed with, or `None` if the revision
+        /// is compacted or not yet applied.
         hash: Option<(u32, i64)>,
     },
 }
@@ -224,5 +223,5 @@ impl PeerMessage {
     }
 }
 
-/// Who a message goes to.
+/// A message and its recipient.
 pub(crate) type Outgoing = (NodeId, PeerMessage);

@@ -1,14 +1,15 @@
-//! What this member knows of the others' pledges ([`Pledge`]), to tell one that has forgotten some.
+//! Tracks the other members' observed durable state ([`Pledge`]), to detect a member that has lost
+//! some.
 
 use synod_base::NodeId;
 use synod_consensus::{Membership, Pledge, Status};
 
-/// By member; few enough to be looked through.
+/// Pledges by member. There are few enough for a linear search.
 #[derive(Debug, Default)]
 pub(crate) struct Pledges(Vec<(NodeId, Pledge)>);
 
 impl Pledges {
-    /// A member has shown that much.
+    /// Records the state that a member's message proves.
     pub fn heard(&mut self, id: NodeId, shown: &Pledge) {
         match self.0.iter_mut().find(|(known, _)| *known == id) {
             Some((_, pledge)) => pledge.join(shown),
@@ -16,7 +17,7 @@ impl Pledges {
         }
     }
 
-    /// A leader knows how far its followers are.
+    /// Records each follower's committed match index (on a leader).
     pub fn look(&mut self, status: &Status) {
         for (id, matched) in &status.matched {
             let index = (*matched).min(status.commit);
@@ -24,7 +25,7 @@ impl Pledges {
         }
     }
 
-    /// Of whom is no member any more nothing is kept.
+    /// Drops the entries of former members.
     pub fn retain(&mut self, members: &Membership) {
         self.0.retain(|(id, _)| members.contains(*id));
     }

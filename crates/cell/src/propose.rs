@@ -1,5 +1,5 @@
-//! Writes on their way: taken here, placed in the log by the leader, answered
-//! when applied here.
+//! The write path: this node receives a request, the leader appends it to the log, and this node
+//! responds after applying it.
 
 use crate::cell::{Cell, CellOutput, Failure, Reply};
 use crate::envelope::{ConfigContext, Work, seal};
@@ -11,11 +11,11 @@ use synod_base::{NodeId, Tick, planted};
 use synod_consensus::{Change, Input, Proposal, Refusal};
 use synod_mvcc::{Command, Store};
 
-/// Where a request of this node is.
+/// The state of a local request.
 enum Place {
-    /// Here, until there is a leader to give it to.
+    /// Waiting locally for a leader.
     Here,
-    /// With the leader of this ballot, by this message; it has not said where it put it.
+    /// Forwarded to this leader, in this ballot and message, and not yet acknowledged.
     Sent(NodeId, u64, ForwardId),
     /// In the log at this index, in this ballot.
     Log(u64, u64),
@@ -27,54 +27,54 @@ struct Pending {
     place: Place,
 }
 
-/// Who asked for something that was handed to the protocol.
+/// The origin of a request that was passed to the protocol.
 #[derive(Clone, Copy)]
 enum Asker {
     /// A request of this node.
     Own(u64),
     /// A request of another node.
     Peer(NodeId, ForwardId, u64),
-    /// The leader's own duties.
+    /// The leader's housekeeping.
     Nobody,
 }
 
-/// Requests of this node, and those of others that this leader places.
+/// Pending local requests and, on a leader, forwarded ones.
 #[derive(Default)]
 pub(crate) struct Requests {
     pending: BTreeMap<u64, Pending>,
     bytes: usize,
-    /// Not yet given to anybody, in order of arrival.
+    /// Requests not yet proposed or forwarded, in arrival order.
     fresh: Vec<u64>,
-    /// (index) -> (ballot, ticket) of what this node waits for.
+    /// The (ballot, ticket) of each local request in the log, by index.
     placed: BTreeMap<u64, (u64, u64)>,
     /// Deadlines in order.
     deadlines: BTreeSet<(Tick, u64)>,
     transfers: BTreeMap<u64, u64>,
-    /// Work of other nodes, for the next turn.
+    /// Forwarded requests to propose in the next turn.
     foreign: Vec<(NodeId, ForwardId, u64, Work)>,
     own: Vec<Bytes>,
     askers: BTreeMap<u64, Asker>,
     next_core_ticket: u64,
-    /// What to tell other nodes at the end of the turn.
+    /// Responses to forwarded requests, sent at the end of the turn.
     verdicts: BTreeMap<NodeId, Vec<Verdict>>,
-    /// The newest message with which this node forwarded.
+    /// The ID of the last `Forward` message sent.
     forwarded: ForwardId,
-    /// Messages of others that were taken in ballot `taken_in`.
+    /// The `Forward` messages received in ballot `taken_in`.
     taken: BTreeMap<(NodeId, u64), Taken>,
     taken_in: u64,
 }
 
-/// Which messages of one life of a sender were taken: a window that ends with
-/// the newest (RFC 4303, 3.4.3); what is older than it is not taken.
+/// The anti-replay window for one incarnation of a sender (RFC 4303, 3.4.3). Messages older than
+/// the window are rejected.
 #[derive(Default)]
 struct Taken {
     newest: u64,
-    /// Bit `i`: number `newest - i` was taken.
+    /// Bit `i` is set if message `newest - i` was received.
     window: u128,
 }
 
 impl Taken {
-    /// Whether it was not taken before; from now on it was.
+    /// Marks `number` as received and returns whether it is new.
     fn first_time(&mut self, number: u64) -> bool {
         if number > self.newest {
             let ahead = number - self.newest;
@@ -94,17 +94,17 @@ impl Taken {
     }
 }
 
-/// Lives of senders remembered within one ballot: a sender that restarts more
-/// often than that has its oldest forgotten.
+/// Maximum sender incarnations tracked in one ballot. Beyond this, the one with the lowest key is
+/// evicted.
 const LIVES_MAX: usize = 1_000;
 
 impl Requests {
-    /// `life` differs between two lives of a node.
+    /// Creates an empty set. `life` must differ on each restart.
     pub fn new(life: u64) -> Requests {
         Requests { forwarded: ForwardId { life, number: 0 }, ..Requests::default() }
     }
 
-    /// Whether this message is to be taken in this ballot: each once.
+    /// Returns whether this message is new in this ballot, and records it.
     fn takes(&mut self, from: NodeId, id: ForwardId, term: u64) -> bool {
         if term != self.taken_in {
             self.taken_in = term;
@@ -120,20 +120,20 @@ impl Requests {
         self.pending.len()
     }
 
-    /// A request of this node is answered now; whether it still waited.
+    /// Removes a local request and returns whether it was still pending.
     pub fn answered(&mut self, ticket: u64) -> bool {
         self.remove(ticket).is_some()
     }
 
-    /// The number under which the protocol hears of a transfer: its own numbers
-    /// and the requests' must not meet.
+    /// Allocates a protocol ticket for a leadership transfer. The driver's tickets could collide
+    /// with the protocol's.
     pub fn expect_transfer(&mut self, ticket: u64) -> u64 {
         self.next_core_ticket += 1;
         self.transfers.insert(self.next_core_ticket, ticket);
         self.next_core_ticket
     }
 
-    /// A change of the membership that the leader itself wants.
+    /// Queues a membership change initiated by the leader.
     pub fn push_own_change(&mut self, change: Change, commands: Vec<Bytes>) {
         self.foreign.push((NodeId::NONE, ForwardId::default(), 0, Work::Change(change, commands)));
     }
@@ -167,8 +167,8 @@ impl Requests {
         }
     }
 
-    /// The request of this node that the entry at `index` answers, and one that
-    /// it shows to be lost.
+    /// Returns the local request that the entry at `index` completes, and the one that it
+    /// displaced.
     pub fn settle(&mut self, index: u64, ours: Option<u64>) -> (Option<u64>, Option<u64>) {
         let placed = self.placed.remove(&index).map(|(_, ticket)| ticket);
         let answered = ours.filter(|t| self.remove(*t).is_some());
@@ -176,9 +176,8 @@ impl Requests {
         (answered, lost)
     }
 
-    /// An entry of ballot `term` was applied: whatever was given to an earlier
-    /// leader and is still open stands nowhere below it, and will never be agreed
-    /// on (a forward is bound to its ballot). It goes back to the start.
+    /// Requeues pending requests of earlier ballots after an entry of ballot `term` was applied.
+    /// They can no longer commit, because a forward is bound to its ballot.
     pub fn lost_before(&mut self, term: u64) {
         for (ticket, p) in &mut self.pending {
             let old = match p.place {
@@ -195,8 +194,8 @@ impl Requests {
         self.placed.retain(|_, (t, _)| *t >= term);
     }
 
-    /// Requests whose outcome a snapshot up to `index` may have swallowed: those
-    /// placed there, and those of which it is not known where they were placed.
+    /// Removes and returns the requests whose outcome a snapshot up to `index` may hide: those at
+    /// or below `index`, and those with an unknown index.
     pub fn swallowed(&mut self, index: u64) -> Vec<u64> {
         let gone = |p: &Pending| match p.place {
             Place::Here => false,
@@ -234,10 +233,9 @@ impl<S: Store> Cell<S> {
     ) {
         self.refresh();
         let leads = term == self.status.term && self.leads();
-        // Whoever sent it knows that this node leads that ballot, or led it: then
-        // the message may be a second copy, and the first one stands in the log.
-        // "No" may be said only by the life that would remember that. Else the
-        // sender finds out by the next ballot.
+        // This node leads or once led that ballot, so the message may duplicate one that is already
+        // in the log. Only an incarnation that would remember the original may refuse it. Otherwise
+        // the sender finds out in the next ballot.
         let remembers = leads || term == self.requests.taken_in;
         let first = remembers && self.requests.takes(from, id, term);
         if !first && !planted("cell: a forwarded request is taken twice") {
@@ -252,9 +250,9 @@ impl<S: Store> Cell<S> {
         }
     }
 
-    /// End of a turn: everything gathered goes into the log or to the leader.
+    /// Proposes the queued requests or forwards them to the leader, at the end of a turn.
     pub(crate) fn flush_requests(&mut self, out: &mut Vec<CellOutput>) {
-        // In order of arrival, and none twice: it would be proposed twice.
+        // Keep arrival order, and deduplicate so that no request is proposed twice.
         self.requests.fresh.sort_unstable();
         self.requests.fresh.dedup();
         if self.leads() {
@@ -285,7 +283,7 @@ impl<S: Store> Cell<S> {
         let mut all: Vec<_> = own.collect();
         all.append(&mut self.requests.foreign);
         if !self.knows_clock() && !planted("lease: a new leader's clock is ahead of the stamps") {
-            // A clock cannot be set before all earlier ones were heard.
+            // Do not stamp the lease clock until all earlier stamps have been seen.
             let has_clock = |w: &Work| matches!(w, Work::Command(c) if Command::has_clock(c));
             let (later, now): (Vec<_>, Vec<_>) =
                 all.into_iter().partition(|(_, _, _, work)| has_clock(work));
@@ -328,8 +326,8 @@ impl<S: Store> Cell<S> {
         }
     }
 
-    /// Seals a command, setting the lease clock where it has one. `None` if it
-    /// cannot be read.
+    /// Encodes a command entry, stamping the lease clock if the command has one. Returns `None` if
+    /// the command cannot be decoded.
     fn stamp(&self, origin: NodeId, ticket: u64, command: Bytes) -> Option<Bytes> {
         if !Command::has_clock(&command) {
             return Some(seal(origin, ticket, &command));
@@ -357,7 +355,7 @@ impl<S: Store> Cell<S> {
         }
     }
 
-    /// Sends a peer again what it has not said a word about. It counts once, by its number.
+    /// Resends unacknowledged forwards to a peer, which deduplicates them by ID.
     pub(crate) fn forward_again(&mut self, peer: NodeId, out: &mut Vec<CellOutput>) {
         let mut open: BTreeMap<(u64, ForwardId), Vec<(u64, Work)>> = BTreeMap::new();
         for (ticket, pending) in &self.requests.pending {
@@ -383,7 +381,7 @@ impl<S: Store> Cell<S> {
         self.requests.verdicts.entry(to).or_default().push((id, ticket, result));
     }
 
-    /// The leader placed what this node forwarded, or did not.
+    /// Handles the leader's response to forwarded requests.
     pub(crate) fn forwarded(
         &mut self,
         from: NodeId,
@@ -391,7 +389,7 @@ impl<S: Store> Cell<S> {
         out: &mut Vec<CellOutput>,
     ) {
         for (id, ticket, result) in items {
-            // A word about an earlier message says nothing about the latest.
+            // Ignore responses to an earlier attempt.
             let sent = self.requests.pending.get(&ticket).is_some_and(
                 |p| matches!(p.place, Place::Sent(leader, _, by) if leader == from && by == id),
             );
@@ -434,8 +432,8 @@ impl<S: Store> Cell<S> {
         }
     }
 
-    /// A request was placed or refused. A refusal that another leader may mend
-    /// sends it back to the start; nothing was proposed, so that is safe.
+    /// Handles the acceptance or refusal of a request. Retries refusals caused by a leader change,
+    /// which is safe because nothing was proposed.
     fn answer(
         &mut self,
         asker: Asker,
@@ -452,8 +450,8 @@ impl<S: Store> Cell<S> {
                 }
             }
             (Asker::Own(ticket), Err(why)) if may_wait(why) => {
-                // Not again in this turn: whoever refused it (a leader that hands
-                // over, say) would do so as often as it is asked.
+                // Do not retry in this turn. A leader that is transferring leadership, for example,
+                // would keep refusing.
                 if let Some(p) = self.requests.pending.get_mut(&ticket) {
                     p.place = Place::Here;
                 }
@@ -467,8 +465,8 @@ impl<S: Store> Cell<S> {
         }
     }
 
-    /// The entry at the place that the leader named was applied here before its
-    /// word came; had it been this request, it would have been answered then.
+    /// Fails a request whose index was applied before the leader's response arrived. If that entry
+    /// had been this request, it would already have been answered.
     fn already_applied(&mut self, ticket: u64, out: &mut Vec<CellOutput>) {
         if self.requests.remove(ticket).is_some() {
             let result = Err(Failure::Unknown);
@@ -477,7 +475,7 @@ impl<S: Store> Cell<S> {
     }
 
     pub(crate) fn expire_requests(&mut self, out: &mut Vec<CellOutput>) {
-        // What waits for a leader is tried again at each tick.
+        // Retry requests that wait for a leader on each tick.
         if self.status.leader.is_some() {
             let here = self.requests.pending.iter().filter(|(_, p)| matches!(p.place, Place::Here));
             let here: Vec<u64> = here.map(|(t, _)| *t).collect();
@@ -497,7 +495,7 @@ impl<S: Store> Cell<S> {
     }
 }
 
-/// Whether a refused request had better wait for another leader than fail.
+/// Returns whether a refused request should wait for another leader instead of failing.
 fn may_wait(why: Refusal) -> bool {
     matches!(
         why,

@@ -1,4 +1,4 @@
-//! Linearizable reads: one barrier for all that came in a turn.
+//! Linearizable reads. All reads of one turn share one barrier.
 
 use crate::cell::{Cell, CellOutput, Failure, Reply};
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,7 +6,7 @@ use synod_base::{Tick, planted};
 use synod_consensus::{Input, Refusal};
 use synod_mvcc::Store;
 
-/// A number space apart from that of proposals.
+/// The bit that distinguishes read tickets from proposal tickets.
 const READ_TICKETS: u64 = 1 << 63;
 
 /// Reads that wait for a barrier, or for the state to reach it.
@@ -15,7 +15,7 @@ pub(crate) struct Reads {
     fresh: Vec<u64>,
     /// Barrier -> the reads that share it.
     waiting: BTreeMap<u64, Vec<u64>>,
-    /// Index -> reads that may look once it is applied.
+    /// Index -> the reads that may proceed once it is applied.
     ready: BTreeMap<u64, Vec<u64>>,
     open: BTreeMap<u64, Tick>,
     deadlines: BTreeSet<(Tick, u64)>,
@@ -92,7 +92,7 @@ impl<S: Store> Cell<S> {
                 }
             }
         } else {
-            // A read changes nothing: it may be asked of the next leader.
+            // Reads have no side effects, so retry with the next leader.
             self.reads.fresh.extend(tickets);
         }
     }

@@ -1,11 +1,11 @@
-//! Whether a cell has nothing to do, so that time may stand still for it.
+//! Detects that a cell is idle, so that it can be quiesced.
 
 use crate::cell::Cell;
 use synod_mvcc::{State, Store};
 
 impl<S: Store> Cell<S> {
-    /// Whether nothing is under way, here or, if this node leads, at any member, and nothing comes due:
-    /// no request, no lease, no snapshot, no change of members.
+    /// Returns whether the cell is idle: it has no requests, leases, snapshots or membership
+    /// changes, and on a leader all peers have caught up.
     pub fn is_at_rest(&self) -> bool {
         let (status, members) = (&self.status, &self.status.membership);
         let whole = |state: &State<S>| {
@@ -13,7 +13,7 @@ impl<S: Store> Cell<S> {
                 && !state.compaction_due()
                 && state.applied() == status.last
         };
-        // Reads by lease rely on clocks that go on.
+        // Lease reads require running clocks.
         !self.limits.consensus.lease_reads
             && status.leader.is_some()
             && status.commit == status.last

@@ -1,18 +1,17 @@
-//! Streaming the state to a peer that needs more than the log still holds.
+//! Streams snapshots to peers that need compacted entries.
 //!
-//! Piece 0 is the boundary (index, ballot, membership); the others are the
-//! export format of `synod_mvcc`. The sender keeps what is not acknowledged and
-//! sends it again, so a lost piece or a broken connection resumes where it was;
-//! a receiver that lost its staging area asks from the start.
+//! Chunk 0 is the boundary (index, ballot, membership). The other chunks use the export format of
+//! `synod_mvcc`. The sender keeps and resends unacknowledged chunks, so a transfer resumes after a
+//! lost chunk or a broken connection. If the receiver loses its staging area, the transfer
+//! restarts.
 //!
-//! A receiver keeps the stream that it receives while that lives, and refuses
-//! others: several members may find at once that it needs the state, and streams
-//! that replace each other would none of them end. A sender reads nothing before
-//! the first piece is taken.
+//! A receiver keeps its current stream while that is active, and refuses others. Several members
+//! may send a snapshot at once, and streams that preempted each other would never finish. A sender
+//! reads no data until the first chunk is accepted.
 //!
-//! **Invariant**: a piece is read beside the cell ([`SnapshotJob`]), never in one of its
-//! steps. It may take seconds: where much was removed, the store looks through all of it
-//! for the next pair, and a leader that did so itself would be held for dead.
+//! **Invariant**: chunks are read in the background ([`SnapshotJob`]), never within a step.
+//! Skipping many deleted keys can take seconds, and a leader that blocked that long would appear
+//! dead.
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -42,15 +41,16 @@ pub(crate) struct Transfers<V: View> {
 
 struct Sending<V: View> {
     stream: u64,
-    /// Piece 0; repeated while nothing else is to be sent, to say that it goes on.
+    /// Chunk 0, resent as a keepalive while there is nothing else to send.
     meta: Bytes,
     state: Arc<Published<V>>,
     cursor: SnapshotCursor,
-    /// A job is under way.
+    /// Whether a read job is running.
     reading: bool,
-    /// When the last one ended: what takes too long lives no more.
+    /// The time at which the last read job finished. Keepalives stop if the next one takes too
+    /// long.
     read: Tick,
-    /// Sent or to be sent, not acknowledged: (number, last, bytes).
+    /// Unacknowledged chunks as (number, last, bytes), sent or not.
     unacked: VecDeque<(u64, bool, Bytes)>,
     next: u64,
     complete: bool,
@@ -60,7 +60,7 @@ struct Sending<V: View> {
     acked_bytes: u64,
 }
 
-/// How far a snapshot that is being sent has come.
+/// The progress of an outgoing snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotProgress {
     /// The receiver.
@@ -69,21 +69,21 @@ pub struct SnapshotProgress {
     pub index: u64,
     /// Bytes that the receiver has acknowledged.
     pub sent_bytes: u64,
-    /// The logical size of the state, which is about what there is to send.
+    /// The logical size of the state, which approximates the snapshot's size.
     pub total_bytes: u64,
 }
 
-/// The next pieces of a stream, to be read. It may take long.
+/// A possibly slow job that reads the next chunks of a snapshot.
 pub struct SnapshotJob {
     to: NodeId,
     stream: u64,
     read: Box<dyn FnOnce() -> Result<Vec<Piece>, StoreError> + Send>,
 }
 
-/// What was read: bytes, and the place behind them.
+/// A chunk and the cursor after it.
 type Piece = (Bytes, SnapshotCursor);
 
-/// What a [`SnapshotJob`] read, for [`crate::CellInput::SnapshotRead`].
+/// The result of a [`SnapshotJob`], for [`crate::CellInput::SnapshotRead`].
 pub struct SnapshotPieces {
     to: NodeId,
     stream: u64,
@@ -91,7 +91,7 @@ pub struct SnapshotPieces {
 }
 
 impl SnapshotJob {
-    /// Reads.
+    /// Reads the chunks.
     pub fn run(self) -> SnapshotPieces {
         SnapshotPieces { to: self.to, stream: self.stream, read: (self.read)() }
     }
@@ -115,9 +115,9 @@ struct Receiving {
     next: u64,
     meta: SnapshotMeta,
     reader: SnapshotReader,
-    /// When a piece of it last came.
+    /// The arrival time of the last chunk.
     heard: Tick,
-    /// The connection to its sender was lost since.
+    /// Whether the connection to the sender has dropped since then.
     cut: bool,
 }
 
@@ -128,13 +128,13 @@ impl Receiving {
 }
 
 impl<V: View> Transfers<V> {
-    /// Whether nothing is sent and nothing received.
+    /// Returns whether no snapshot is being sent or received.
     pub fn is_idle(&self) -> bool {
         self.sending.is_empty() && self.receiving.is_none()
     }
 
     pub fn new(seed: u64) -> Transfers<V> {
-        // Another life's streams have other numbers.
+        // Stream IDs differ across restarts.
         Transfers { sending: BTreeMap::new(), receiving: None, next_stream: seed >> 8 }
     }
 
@@ -215,17 +215,17 @@ impl<S: Store> Cell<S> {
     fn end_transfer(&mut self, to: NodeId, installed: Option<u64>, out: &mut Vec<CellOutput>) {
         self.transfers.sending.remove(&to);
         out.push(CellOutput::Event(CellEvent::SnapshotEnded { to, installed }));
-        // Told at the next tick: this may be inside a step of the protocol.
+        // Report it at the end of the turn, because this may run inside a protocol step.
         self.snapshots_ended.push((to, installed));
     }
 
-    /// Sends what the windows allow; gives up streams that nobody answers.
+    /// Sends chunks as the windows allow, and aborts transfers that have timed out.
     pub(crate) fn pump_transfers(&mut self, out: &mut Vec<CellOutput>) {
         let peers: Vec<NodeId> = self.transfers.sending.keys().copied().collect();
         for to in peers {
             let Some(s) = self.transfers.sending.get_mut(&to) else { continue };
             let member = self.status.membership.all().contains(&to);
-            // Nothing is to be heard about what was not sent.
+            // The idle timeout applies only while chunks are unacknowledged.
             let waits = !s.unacked.is_empty();
             if !member || waits && self.now.since(s.heard) > self.limits.snapshot_idle_ms {
                 self.end_transfer(to, None, out);
@@ -235,7 +235,7 @@ impl<S: Store> Cell<S> {
         }
     }
 
-    /// Sends what a job has read.
+    /// Sends the chunks that a job has read.
     pub(crate) fn snapshot_read(&mut self, pieces: SnapshotPieces, out: &mut Vec<CellOutput>) {
         let SnapshotPieces { to, stream, read } = pieces;
         let sending = self.transfers.sending.get_mut(&to).filter(|s| s.stream == stream);
@@ -263,7 +263,7 @@ impl<S: Store> Cell<S> {
         self.pump_transfers(out);
     }
 
-    /// Tells the protocol which streams ended; outside any of its steps.
+    /// Reports finished transfers to the protocol. Must not be called inside a protocol step.
     pub(crate) fn report_ended_transfers(&mut self, out: &mut Vec<CellOutput>) {
         for (to, installed) in std::mem::take(&mut self.snapshots_ended) {
             self.drive(Input::SnapshotSent { to, installed }, out);
@@ -285,7 +285,8 @@ impl<S: Store> Cell<S> {
         s.heard = self.now;
         let first = s.unacked.front().map_or(s.next, |u| u.0);
         if failed || installed.is_some() || next < first {
-            // Below what is kept: the receiver started over, so does the stream.
+            // An acknowledgement below the retained chunks means that the receiver restarted, so
+            // the transfer must too.
             self.end_transfer(from, installed, out);
             return;
         }
@@ -295,13 +296,13 @@ impl<S: Store> Cell<S> {
         self.pump_transfers(out);
     }
 
-    /// How long a stream lives of which nothing comes.
+    /// Returns how long an incoming stream counts as active after its last chunk.
     pub(crate) fn living_ms(&self) -> u64 {
         let some = (8 * self.limits.consensus.election_ms).max(4 * RESEND_MS);
         some.min(self.limits.snapshot_idle_ms)
     }
 
-    /// Another one's stream that is being received and lives.
+    /// Returns the sender of an active incoming stream, if it is not `from`.
     fn stream_before(&self, from: NodeId) -> Option<NodeId> {
         let (now, living) = (self.now, self.living_ms());
         let lives = |r: &&Receiving| {
@@ -321,7 +322,7 @@ impl<S: Store> Cell<S> {
         out: &mut Vec<CellOutput>,
     ) {
         if self.state.is_none() {
-            // The piece will come again.
+            // The sender will resend the chunk.
             return;
         }
         let (mut installed, mut failed) = (None, false);
@@ -437,7 +438,7 @@ impl<S: Store> Cell<S> {
     }
 }
 
-/// A piece as a message.
+/// Wraps a chunk in a message.
 fn chunk(to: NodeId, stream: u64, (number, last, bytes): &(u64, bool, Bytes)) -> CellOutput {
     let (number, last, bytes) = (*number, *last, bytes.clone());
     CellOutput::Send { to, message: PeerMessage::SnapshotChunk { stream, number, last, bytes } }
@@ -459,8 +460,8 @@ fn pump<V: View>(
             out.push(chunk(to, s.stream, &(0, false, s.meta.clone())));
         }
     }
-    // Nothing for a stream that may be refused. Then half the window at least: a
-    // job costs a thread.
+    // Read nothing until the stream is accepted. Then read at least half a window at a time,
+    // because each job costs a thread.
     let untaken = s.unacked.front().is_some_and(|u| u.0 == 0);
     if untaken || s.complete || s.reading || s.unacked.len() > window / 2 {
         return;
