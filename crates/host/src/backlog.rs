@@ -11,13 +11,13 @@ use synod_consensus::{Entries, committed_entries};
 use synod_disk::{Class, Space};
 use synod_wal::{Journal, JournalError, ReadPlan, SegmentIndex};
 
-/// Most bytes of journal that are kept for other members.
+/// Maximum journal bytes retained for other members.
 const KEPT_BYTES_MAX: u64 = 4 << 30;
-/// Most segments deleted between two appends, which wait meanwhile.
+/// Maximum segments deleted between two appends, because deletion blocks appends.
 const DROPPED_AT_ONCE: u64 = 4;
 
-/// Returns how many bytes may be kept, if `kept` bytes are: half of what bulk writers could use
-/// without the backlog.
+/// Returns how many bytes may be retained, given that `kept` already are: half of the space that
+/// bulk writers would have without the backlog.
 fn budget(kept: u64, space: Space) -> u64 {
     let without_backlog = Space { free: space.free.saturating_add(kept), ..space };
     (without_backlog.available(Class::Bulk) / 2).min(KEPT_BYTES_MAX)
@@ -32,12 +32,12 @@ pub(crate) struct Backlog {
 }
 
 impl Backlog {
-    /// How many segments the journal has that recovery does not need.
+    /// Returns the number of segments that recovery does not need.
     pub fn extra_segments(&self, journal: &Journal<FileDisk>) -> u64 {
         journal.segments().first().map_or(0, |oldest| self.index.needed().saturating_sub(*oldest))
     }
 
-    /// Deletes some of the segments that nobody needs, or that there is no room for.
+    /// Deletes some of the segments that are unneeded or exceed the budget.
     pub fn trim(&mut self, journal: &mut Journal<FileDisk>) -> Result<(), JournalError> {
         let extra = self.extra_segments(journal);
         if extra == 0 {
@@ -53,7 +53,8 @@ impl Backlog {
         Ok(())
     }
 
-    /// Reads on a thread of its own, so that neither the core nor appends wait. It always answers.
+    /// Reads entries on a separate thread, so that neither the core nor appends block. Always sends
+    /// a response.
     pub fn read(&self, to: NodeId, from: u64, upto: u64, mailbox: &Arc<Mailbox<ToCore>>) {
         let (plan, dir, node) = (self.index.plan(from, upto), self.dir.clone(), self.node);
         let core = mailbox.clone();

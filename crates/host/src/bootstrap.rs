@@ -1,9 +1,8 @@
-//! Starting a member: find out who it is, open what it has, start its threads.
+//! Member startup: determines the identity, opens the data and starts the threads.
 //!
-//! A member that has no data asks its peers before it takes part: it may be
-//! new, or it may have lost its disk. In the second case its promises are lost
-//! too, so it comes back under a new id as a learner, and takes the place of
-//! its former self once it is in sync (`docs/decisions/0004-lost-disk.md`).
+//! A member without data queries its peers first, because it may be new or may have lost its disk.
+//! In the latter case it has also lost its promises, so it rejoins as a learner under a new ID and
+//! replaces its old ID once in sync (`docs/decisions/0004-lost-disk.md`).
 
 use crate::backlog::Backlog;
 use crate::callers::Callers;
@@ -40,39 +39,40 @@ use synod_store::{DiskOptions, DiskStore};
 use synod_wal::{Journal, Options, SegmentIndex};
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// Whether the cluster is being made or joined.
+/// Whether the member creates a cluster or joins one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClusterState {
     /// All members of `initial_cluster` start it together.
     New,
-    /// It exists, and this member was added to it before.
+    /// The cluster exists, and this member has already been added to it.
     Existing,
 }
 
-/// What a member needs to start.
+/// The configuration of a member.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Its data directory, made if need be.
+    /// The data directory, created if missing.
     pub data_dir: PathBuf,
-    /// Where it listens for peers.
+    /// The listen addresses for peer connections.
     pub listen_peers: Vec<SocketAddr>,
-    /// Where peers find it.
+    /// The advertised peer URLs.
     pub peer_urls: Vec<String>,
-    /// Where clients find it.
+    /// The advertised client URLs.
     pub client_urls: Vec<String>,
-    /// Name and peer URL of every first member.
+    /// The name and peer URL of every initial member.
     pub initial_cluster: Vec<(String, String)>,
     /// See [`ClusterState`].
     pub cluster_state: ClusterState,
-    /// Tells apart clusters with equal URLs.
+    /// The cluster token, which distinguishes clusters with the same URLs.
     pub token: String,
-    /// What the cell must run; `None`: what it was made with, for a new one Raft.
+    /// The required protocol. `None` accepts the existing cell's protocol, and selects Raft for a
+    /// new cell.
     pub protocol: Option<Protocol>,
     /// Bounds and timings of the cell.
     pub cell: CellLimits,
-    /// Least time to live granted to a lease, s.
+    /// The minimum lease TTL in seconds.
     pub lease_ttl_min: i64,
     /// Bytes of memory for the store's cache.
     pub cache_bytes: u64,
@@ -80,15 +80,16 @@ pub struct Config {
     pub segment_bytes: u64,
     /// Bytes of recent revisions kept in memory for watches.
     pub feed_bytes: usize,
-    /// Interval of the comparison of all members' data, ms; 0: only after elections.
+    /// The interval between consistency checks in milliseconds. With 0, checks run only after
+    /// elections.
     pub check_ms: u64,
-    /// With what certificates members speak to each other; `None`: in the plain.
+    /// The TLS configuration for peer connections, or `None` for plaintext.
     pub tls: Option<Arc<Tls>>,
-    /// If the data are damaged: set them aside and fetch everything from the peers.
+    /// Whether to set corrupt data aside and rebuild from the peers.
     pub rebuild: bool,
 }
 
-/// Why a member did not start.
+/// The reason why a member failed to start.
 #[derive(Debug)]
 pub struct StartError(pub String);
 
@@ -107,9 +108,9 @@ pub(crate) fn fail<E: fmt::Display>(what: impl fmt::Display) -> impl FnOnce(E) -
 const ASK_TIMEOUT: Duration = Duration::from_millis(1_000);
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
-/// Starts a node: its member of the first cell, and then those of the cells that there are.
-/// Ready when the first can take requests. Those must come from the runtime that this runs on:
-/// answers are given out there.
+/// Starts a node: its member of the first cell, then those of the other cells. Returns when the
+/// first can serve requests. Requests must come from the calling runtime, because responses are
+/// delivered there.
 pub async fn start(config: Config) -> Result<Handle, StartError> {
     let first = launch(config.clone(), FIRST_CELL, Arc::new(Seats::new(&config.data_dir))).await?;
     tokio::spawn(cells::follow(first.clone(), config.clone()));
@@ -117,7 +118,7 @@ pub async fn start(config: Config) -> Result<Handle, StartError> {
     Ok(first)
 }
 
-/// Starts a member of one cell on threads of its own.
+/// Starts a member of one cell on dedicated threads.
 pub(crate) async fn launch(
     config: Config,
     cell: u32,
@@ -164,7 +165,7 @@ async fn run(
     }
 }
 
-/// The data directory is ours as long as this lives.
+/// Holds the lock on the data directory until dropped.
 struct DirLock(#[allow(dead_code)] File);
 
 fn lock_dir(dir: &Path) -> Result<DirLock, StartError> {
@@ -234,7 +235,7 @@ async fn prepare(
     Ok((core, lock))
 }
 
-/// A cell runs the protocol that it was made with.
+/// Checks that the configured protocol matches the one that the cell was created with.
 fn agree_on_protocol(config: &Config, made: &str, whose: &str) -> Result<(), StartError> {
     match config.protocol {
         Some(wanted) if wanted.to_string() != made => Err(StartError(format!(
@@ -245,7 +246,8 @@ fn agree_on_protocol(config: &Config, made: &str, whose: &str) -> Result<(), Sta
     }
 }
 
-/// `lost`: this was a member, and its data are gone.
+/// Determines the identity of a member without data. `lost` means that it is known to have been a
+/// member before.
 async fn find_identity(config: &Config, cell: u32, lost: bool) -> Result<Identity, StartError> {
     let members = first_members(&config.initial_cluster, &config.token);
     let fresh = Identity::first(
@@ -294,7 +296,7 @@ async fn find_identity(config: &Config, cell: u32, lost: bool) -> Result<Identit
     }
 }
 
-/// A cluster that exists, as one of its members tells.
+/// An existing cluster, as reported by one of its members.
 struct Known<'a> {
     url: &'a str,
     cluster: u64,
@@ -346,7 +348,7 @@ async fn settle(
     Ok(fresh)
 }
 
-/// Asks the cluster to take this member, which lost its data, under a new id.
+/// Asks the cluster to readmit this member under a new ID after it lost its data.
 async fn rejoin(config: &Config, known: &Known<'_>) -> Result<u64, StartError> {
     let life = getrandom::u64().map_err(fail("no entropy"))?;
     let id = member_id(&config.peer_urls, &config.token, life);
@@ -384,7 +386,7 @@ async fn rejoin(config: &Config, known: &Known<'_>) -> Result<u64, StartError> {
     }
 }
 
-/// Who answers what, and why the last did not that was silent.
+/// Sends a request to each URL. Returns the responses and the last error.
 async fn ask_all(
     urls: &[String],
     opening: &Opening,
@@ -400,7 +402,7 @@ async fn ask_all(
     (answers, silent)
 }
 
-/// A member's part of the cell, and its journal.
+/// A member's cell and journal.
 type Data = (Cell<DiskStore>, Journal<FileDisk>, SegmentIndex);
 
 /// Opens journal and state.
@@ -444,7 +446,7 @@ fn open(config: &Config, identity: &mut Identity) -> Result<Data, StartError> {
         tracing::warn!(file, offset, "a torn write of the journal was cut");
     }
     if !identity.journal {
-        // Before anything is voted or acknowledged with it.
+        // Record this before the journal backs any vote or acknowledgement.
         identity.journal = true;
         identity.write(&config.data_dir)?;
     }
@@ -465,7 +467,7 @@ fn open(config: &Config, identity: &mut Identity) -> Result<Data, StartError> {
     Ok((cell, journal, segments))
 }
 
-/// The state that all first members begin with: index 1.
+/// Writes the state that all initial members start from, at index 1.
 fn found(config: &Config, state: &mut State<DiskStore>) -> Result<(), StartError> {
     let members = first_members(&config.initial_cluster, &config.token).into_iter().map(
         |(id, (name, peer_urls))| MemberInfo {
@@ -530,7 +532,7 @@ fn assemble(
         journal::start(journal, spares, backlog, cell.last_index(), mailbox, metrics.clone())
             .map_err(fail("cannot start the journal's thread"))?;
     let seeds = identity.seeds.iter().map(|p| (NodeId(p.id), p.peer_urls.clone())).collect();
-    // Tickets of one life never meet those of another in the log.
+    // A random prefix keeps tickets in the log unique across restarts.
     let life = getrandom::u32().map_err(fail("no entropy"))?;
     let began = (u64::from(life).max(1), cell.pledge().into());
     Ok(CoreLoop {
@@ -562,8 +564,9 @@ fn assemble(
     })
 }
 
-/// Tells the cluster this member's name and addresses, until it knows them. Who joined is
-/// known since then, if not here yet; only one of the first members has to bring itself in.
+/// Publishes this member's name and addresses, retrying until the cluster has them. Only an initial
+/// member adds itself. A joiner is already registered, even if its local state does not show that
+/// yet.
 async fn publish_self(handle: Handle, config: Config, founds: bool) {
     let me = MemberInfo {
         id: handle.id(),
@@ -573,7 +576,8 @@ async fn publish_self(handle: Handle, config: Config, founds: bool) {
     };
     loop {
         tokio::time::sleep(Duration::from_millis(50)).await;
-        // What this member has may be old: its addresses may have been changed while it was away.
+        // The local state may be stale, because the addresses may have changed while this member
+        // was down.
         if handle.published().members().contains_key(&me.id) && handle.barrier().await.is_err() {
             continue;
         }

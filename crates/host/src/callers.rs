@@ -1,11 +1,11 @@
-//! The addresses that peers give when they dial.
+//! Addresses that peers advertise on inbound connections.
 
 use std::collections::BTreeMap;
 use synod_base::NodeId;
 
-/// Peers that have dialled this member, and where they say they are found. One that
-/// was away while others joined has their addresses from nowhere else, and they may
-/// need its vote to have a leader.
+/// The peers with inbound connections, and their advertised URLs. A member that was down while
+/// others joined has no other source for their addresses, and they may need its vote to elect a
+/// leader.
 #[derive(Default)]
 pub(crate) struct Callers(BTreeMap<NodeId, Caller>);
 
@@ -22,14 +22,14 @@ impl Callers {
         caller.urls = urls;
     }
 
-    /// Whether that was its last connection.
+    /// Records a closed connection and returns whether it was the peer's last.
     pub fn leave(&mut self, id: NodeId) -> bool {
         let Some(caller) = self.0.get_mut(&id) else { return false };
         caller.connections -= 1;
         caller.connections == 0 && self.0.remove(&id).is_some()
     }
 
-    /// Adds to the address book what it lacks.
+    /// Adds any missing URLs to the address book.
     pub fn complete(&self, book: &mut BTreeMap<NodeId, Vec<String>>) {
         for (id, caller) in &self.0 {
             let known = book.entry(*id).or_default();

@@ -1,9 +1,8 @@
-//! The cells of a node. The first one holds the directory of the others, and every member of it
-//! is a member of each: with a thread, a journal and a state of its own in `cells/NUMBER` below
-//! the data directory, and connections of its own to the same peer addresses.
+//! The cells of a node. The first cell holds the directory of the others, and each of its members
+//! belongs to every cell. Each other cell has its own thread, its own journal and state in
+//! `cells/NUMBER` under the data directory, and its own connections to the same peer addresses.
 //!
-//! **Invariant**: a cell that cannot go on without breaking a promise stops the node, as the
-//! first one does.
+//! **Invariant**: a fatal error in any cell stops the node.
 
 use crate::bootstrap::{ClusterState, Config, launch};
 use crate::core_loop::{REMOVED, ToCore};
@@ -23,33 +22,33 @@ use synod_consensus::{Change, Membership};
 use synod_mvcc::{CellInfo, Command, FIRST_CELL, MemberInfo, UsersChange};
 use tokio::task::{JoinHandle, JoinSet};
 
-/// In the folder of a cell that this node was removed from.
+/// The marker file in the directory of a cell that this node was removed from.
 const LEFT: &str = "left";
-/// Between two looks at the directory.
+/// The polling interval for the cell directory.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Looks between two comparisons of a cell's members with the first one's.
+/// The number of polls between membership reconciliations with the first cell.
 const ALIGN_EVERY: u64 = 10;
-/// Looks between two questions to members that have not said yet what they know.
+/// The number of polls between queries to members whose feature level is unknown.
 const GET_TO_KNOW_EVERY: u64 = 100;
 const START_AGAIN: Duration = Duration::from_secs(1);
 const BACK_WITHIN: Duration = Duration::from_secs(20);
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a change of users waits for a cell that does not answer: less than etcdctl does.
+/// How long a user change waits for an unresponsive cell. Shorter than etcdctl's timeout.
 const TOLD_WITHIN: Duration = Duration::from_secs(4);
-/// What members of this version know. One that does not know a command would stop at it.
+/// This version's feature level. A member stops if it encounters an unknown command.
 pub(crate) const KNOWS: u32 = KNOWS_SEALING;
-/// From here on they know commands for several cells.
+/// The feature level that adds commands for multiple cells.
 const KNOWS_CELLS: u32 = 3;
-/// And from here on those for ZooKeeper's tree, with containers.
+/// The feature level that adds ZooKeeper znodes, including containers.
 const KNOWS_ZNODES: u32 = 5;
-/// From here on they open sealed secrets.
+/// The feature level that adds sealed secrets.
 const KNOWS_SEALING: u32 = 6;
 
-/// The members that this process is, by the number of their cell.
+/// The members running in this process, by cell number.
 pub(crate) struct Seats {
     all: RwLock<BTreeMap<u32, Handle>>,
     data: PathBuf,
-    /// What other members said that they know (see [`KNOWS`]): their versions only grow.
+    /// The feature levels that other members reported (see [`KNOWS`]). Levels never decrease.
     levels: Mutex<BTreeMap<NodeId, u32>>,
 }
 
@@ -58,8 +57,8 @@ impl Seats {
         Seats { all: RwLock::default(), data: data.to_owned(), levels: Mutex::default() }
     }
 
-    /// Whether this node was a member of the cell, though it may have yet to open its data: then
-    /// it must not seem to be new to others, who would take the whole cell for new.
+    /// Returns whether this node was a member of the cell, even if its data is not open yet. It
+    /// must then not appear new to its peers, or they could treat the whole cell as new.
     pub fn was_in(&self, cell: u32) -> bool {
         let dir = if cell == FIRST_CELL { self.data.clone() } else { dir_of(&self.data, cell) };
         dir.join("member.json").exists()
@@ -73,7 +72,8 @@ impl Seats {
         self.all.read().unwrap_or_else(|e| e.into_inner()).values().cloned().collect()
     }
 
-    /// The member of that cluster; else the first cell's, which tells the caller who it is.
+    /// Returns the member of that cluster, or else the first cell's member, which reports its
+    /// identity to the caller.
     pub fn of_cluster(&self, cluster: u64) -> Option<Handle> {
         let all = self.all();
         all.iter().find(|h| h.cluster_id() == cluster).or(all.first()).cloned()
@@ -88,7 +88,7 @@ impl Seats {
     }
 }
 
-/// Takes part in the cells that the directory names, as long as the first one runs.
+/// Runs a member for each cell in the cell directory until the first cell stops.
 pub(crate) async fn follow(first: Handle, config: Config) {
     let seats = first.0.seats.clone();
     let mut running: BTreeMap<u32, JoinHandle<()>> = BTreeMap::new();
@@ -110,7 +110,8 @@ pub(crate) async fn follow(first: Handle, config: Config) {
             running.keys().copied().filter(|number| cells.get(*number).is_none()).collect();
         for number in gone {
             let task = running.remove(&number);
-            // One that is starting finds out by itself: its threads run already.
+            // A member that is still starting is not aborted, because its threads already run. It
+            // detects the removal itself.
             if let Some(handle) = seats.leave(number) {
                 if let Some(task) = task {
                     task.abort();
@@ -140,11 +141,11 @@ pub(crate) async fn follow(first: Handle, config: Config) {
     }
 }
 
-/// Until the members that this node was before are there again, so that it is not called ready
-/// without them; but no longer than [`BACK_WITHIN`], as one may need its peers first.
+/// Waits until this node's previous cells are running, so that it does not report ready without
+/// them. Gives up after [`BACK_WITHIN`], because a cell may need its peers first.
 pub(crate) async fn until_back(first: &Handle, config: &Config) {
     let was = |number: u32| dir_of(&config.data_dir, number).join("member.json").exists();
-    // Those that went while it was away are known for as long as it has not heard of that.
+    // Cells removed while this node was down stay listed until it catches up.
     let missing = || {
         let cells = first.published().cells().clone();
         cells.iter().any(|cell| was(cell.number) && first.of_cell(cell.number).is_none())
@@ -161,14 +162,15 @@ fn dir_of(data: &Path, number: u32) -> std::path::PathBuf {
     data.join("cells").join(number.to_string())
 }
 
-/// Makes the folder of a cell's data, for good.
+/// Creates a cell's data directory durably.
 fn make_dir(dir: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(dir)?;
     let cells = dir.parent().into_iter();
     cells.flat_map(|cells| [Some(cells), cells.parent()]).flatten().try_for_each(sync_dir)
 }
 
-/// Remembers that this node was a member of the cell once: it must never found it anew.
+/// Records that this node was once a member of the cell, so that it never bootstraps the cell
+/// again.
 fn note_left(dir: &Path) -> std::io::Result<()> {
     make_dir(dir)?;
     std::fs::File::create(dir.join(LEFT))?.sync_all()?;
@@ -185,15 +187,15 @@ fn remove(data: &Path, number: u32) {
     }
 }
 
-/// Removes what cells left that went while this node was away.
+/// Deletes the data of cells that were removed while this node was down.
 fn remove_old(data: &Path, is_gone: impl Fn(u32) -> bool) {
     let Ok(entries) = std::fs::read_dir(data.join("cells")) else { return };
     let numbers = entries.flatten().filter_map(|e| e.file_name().to_str()?.parse().ok());
     numbers.filter(|number| is_gone(*number)).for_each(|number| remove(data, number));
 }
 
-/// Settings of a member of another cell, from those of the first one's. Only a first member that
-/// has not lost its disk since founds it; all others ask those who are in it now.
+/// Derives another cell's configuration from the first cell's. Only an initial member that still
+/// has its disk bootstraps the cell. All others join through the current members.
 fn config_of(first: &Handle, config: &Config, cell: &CellInfo) -> Config {
     let left = dir_of(&config.data_dir, cell.number).join(LEFT).exists();
     let founds = !left && cell.members.iter().any(|member| member.id == first.id());
@@ -205,7 +207,7 @@ fn config_of(first: &Handle, config: &Config, cell: &CellInfo) -> Config {
         false => {
             let members = first.published().members().clone();
             let others = members.values().filter(|m| m.id != first.id());
-            // Names may repeat; here only addresses count.
+            // Names need not be unique. Only the addresses matter here.
             let others = others.flat_map(|m| pairs(&m.id.to_string(), &m.peer_urls));
             others.chain(pairs(&config.name, &config.peer_urls)).collect()
         }
@@ -228,7 +230,7 @@ pub(crate) fn token_of(cluster: u64, number: u32) -> String {
     format!("{cluster:x}-cell-{number}")
 }
 
-/// Runs one member until its cell goes.
+/// Runs one member until its cell is removed.
 async fn take_part(first: Handle, node: Config, mut cell: CellInfo) {
     let (number, mut said) = (cell.number, String::new());
     loop {
@@ -236,7 +238,7 @@ async fn take_part(first: Handle, node: Config, mut cell: CellInfo) {
             Some(now) => cell.clone_from(now),
             None => return remove(&node.data_dir, number),
         }
-        // The members that can be asked may change while nobody answers.
+        // Rebuild the configuration on each attempt, because the members may have changed.
         let config = config_of(&first, &node, &cell);
         if let Err(e) = make_dir(&config.data_dir) {
             let why = format!("cell {}: cannot make {}: {e}", cell.name, config.data_dir.display());
@@ -252,7 +254,7 @@ async fn take_part(first: Handle, node: Config, mut cell: CellInfo) {
             Ok(handle) => {
                 tracing::info!(cell = number, "takes part in a cell");
                 match handle.stopped().await {
-                    // Its addresses changed, say: it comes back as a new member.
+                    // For example, its addresses changed. It rejoins as a new member.
                     Err(why) if why == REMOVED && first.0.stopped.borrow().is_none() => {
                         first.0.seats.leave(number);
                         remove(&node.data_dir, number);
@@ -281,7 +283,8 @@ async fn take_part(first: Handle, node: Config, mut cell: CellInfo) {
     }
 }
 
-/// Has a cell refuse what was allowed before the users were as this node knows them.
+/// Propagates the users' revision to a cell, so that it rejects requests authorized under older
+/// permissions.
 async fn tell_of_users(first: &Handle, handle: &Handle) -> Result<(), RequestError> {
     let users = first.published().users().clone();
     if users.were_changed() && handle.published().users().revision < users.revision {
@@ -291,13 +294,13 @@ async fn tell_of_users(first: &Handle, handle: &Handle) -> Result<(), RequestErr
     Ok(())
 }
 
-/// The leader of each cell lets in and out whom the first cell did.
+/// Reconciles the membership of each cell that this node leads with that of the first cell.
 async fn align_all(first: &Handle) {
     for handle in first.0.seats.all() {
         if handle.cell() == FIRST_CELL || !handle.leads() {
             continue;
         }
-        // Whoever has changed them tells the cells himself, unless he dies.
+        // The node that changed the users notifies the cells, but it may have crashed first.
         if let Err(e) = tell_of_users(first, &handle).await {
             tracing::debug!(cell = handle.cell(), error = ?e, "it has not heard of all users yet");
         }
@@ -312,7 +315,7 @@ async fn align_all(first: &Handle) {
         });
         let Some((change, commands)) = change else { continue };
         let commands = commands.iter().map(Command::encode).collect();
-        // Refused as long as a learner is behind: the next look tries again.
+        // This is refused while a learner is behind. The next poll retries.
         if let Err(e) = handle.propose(Work::Change(change, commands)).await {
             tracing::debug!(cell = handle.cell(), error = ?e, "its members stay as they are");
         }
@@ -321,8 +324,8 @@ async fn align_all(first: &Handle) {
 
 type Members = BTreeMap<NodeId, MemberInfo>;
 
-/// The next change that makes a cell's members those of the first cell. Addresses tell who is
-/// who: a machine that takes another's name is another member.
+/// Returns the next change that moves a cell's membership towards the first cell's. Members are
+/// matched by address, so a machine that reuses a name is a different member.
 fn align(
     first: &Members,
     first_membership: &Membership,
@@ -336,7 +339,7 @@ fn align(
     let same = |a: &MemberInfo, b: &MemberInfo| {
         BTreeSet::from_iter(&a.peer_urls) == BTreeSet::from_iter(&b.peer_urls)
     };
-    // One without a name has yet to start.
+    // A member without a name has not started yet.
     let missing = first.values().find(|m| !m.name.is_empty() && !own.values().any(|o| same(m, o)));
     if let Some(member) = missing {
         let id = new_id(&member.peer_urls);
@@ -344,8 +347,8 @@ fn align(
         let change = Change { add_learners: [id].into(), ..Change::default() };
         return Some((change, vec![Command::MemberSet(info)]));
     }
-    // A learner at a voter's addresses is that voter without its disk: the cell lets it take its
-    // place by itself.
+    // A learner with a voter's addresses is that voter after losing its disk. The cell promotes it
+    // automatically.
     let has_twin = |o: &MemberInfo| {
         own.values().any(|twin| membership.is_voter(twin.id) && twin.id != o.id && same(twin, o))
     };
@@ -367,27 +370,27 @@ fn align(
 }
 
 impl Handle {
-    /// The number of its cell.
+    /// Returns the cell's number.
     pub fn cell(&self) -> u32 {
         self.0.cell
     }
 
-    /// The member that this node is in another cell, if it runs.
+    /// Returns this node's member of another cell, if it is running.
     pub fn of_cell(&self, number: u32) -> Option<Handle> {
         self.0.seats.get(number)
     }
 
-    /// The members that this node is, the first cell's first.
+    /// Returns this node's members of all cells, starting with the first cell.
     pub fn of_all_cells(&self) -> Vec<Handle> {
         self.0.seats.all()
     }
 
-    /// Returns when a cell refuses what was allowed before the users were as they are now; `false`: it
-    /// has not said so in time.
+    /// Waits until a cell rejects requests authorized under older permissions. Returns `false` on
+    /// timeout.
     pub async fn tell_cell_of_users(&self, cell: &CellInfo) -> bool {
         let telling = async {
             while self.published().cells().get(cell.number).is_some() {
-                // Without a member here it is starting.
+                // If there is no local member yet, the cell is still starting.
                 if let Some(handle) = self.of_cell(cell.number)
                     && tell_of_users(self, &handle).await.is_ok()
                 {
@@ -399,7 +402,8 @@ impl Handle {
         tokio::time::timeout(TOLD_WITHIN, telling).await.is_ok()
     }
 
-    /// Returns when the other members that answer have begun with a cell: a client may ask any of them next.
+    /// Waits until the other reachable voters have started a cell, because a client may contact any
+    /// of them next.
     pub async fn until_begun(&self, cell: u32) {
         let mut waiting = JoinSet::new();
         let membership = self.status().consensus.membership.clone();
@@ -409,7 +413,8 @@ impl Handle {
             waiting.spawn(async move {
                 let opening = Opening::Info { cell };
                 for url in &urls {
-                    // One that opens the cell's data hangs up; one that is gone does not even take the call.
+                    // A peer that is opening the cell's data closes the connection. A peer that is
+                    // down does not accept it.
                     let begins = |asked: &std::io::Result<Answer>| match asked {
                         Ok(answer) => matches!(answer, Answer::Fresh),
                         Err(e) => matches!(e.kind(), UnexpectedEof | ConnectionReset),
@@ -424,18 +429,18 @@ impl Handle {
         let _ = tokio::time::timeout(TOLD_WITHIN, all).await;
     }
 
-    /// The members that may not know users and several cells: one that does not would stop at the first
-    /// command about them. Whoever has said once that he does is not asked again.
+    /// Returns the members that may not support users and multiple cells, and would stop at the
+    /// first such command. Positive responses are cached.
     pub async fn behind(&self) -> Vec<Behind> {
         self.below(KNOWS_CELLS).await
     }
 
-    /// The same of ZooKeeper's tree.
+    /// Returns the members that may not support ZooKeeper znodes.
     pub async fn behind_on_znodes(&self) -> Vec<Behind> {
         self.below(KNOWS_ZNODES).await
     }
 
-    /// The members that may not be able to open sealed secrets.
+    /// Returns the members that may not support sealed secrets.
     pub async fn behind_on_sealing(&self) -> Vec<Behind> {
         self.below(KNOWS_SEALING).await
     }
@@ -448,7 +453,7 @@ impl Handle {
                 continue;
             }
             let mut behind = Behind {
-                // One that was added and has never started has no name.
+                // A member that was added but never started has no name.
                 member: [&member.name, &member.peer_urls.join(",")]
                     .into_iter()
                     .find(|name| !name.is_empty())
@@ -479,14 +484,14 @@ impl Handle {
     }
 }
 
-/// A member that is not known to understand what this one does.
+/// A member that is not known to support a feature.
 #[derive(Clone, Debug)]
 pub struct Behind {
-    /// Its name.
+    /// The member's name.
     pub member: String,
-    /// What it said, or why it did not answer.
+    /// Its response, or the reason why it did not respond.
     pub why: String,
-    /// It runs an older version; otherwise nobody knows.
+    /// Whether it is confirmed to run an older version. Otherwise its version is unknown.
     pub is_old: bool,
 }
 

@@ -1,11 +1,11 @@
-//! Do all members hold the same? The leader compares hashes of the keyspace at
-//! one revision: soon after it is elected, and then on a schedule.
+//! The consistency check. The leader compares the members' keyspace hashes at one revision, soon
+//! after its election and then periodically.
 
 use crate::handle::Handle;
 use std::collections::BTreeMap;
 use synod_base::{NodeId, Tick};
 
-/// Wait after an election before the first comparison.
+/// The delay between an election and the first check.
 const FIRST_AFTER_MS: u64 = 5_000;
 
 pub(crate) struct Checker {
@@ -18,12 +18,12 @@ pub(crate) struct Checker {
 }
 
 impl Checker {
-    /// Compares every `every_ms`; 0: only after elections.
+    /// Creates a checker that runs every `every_ms`, or only after elections if that is 0.
     pub fn new(id: NodeId, every_ms: u64) -> Checker {
         Checker { every_ms, id, next: None, led: false, revision: 0, told: BTreeMap::new() }
     }
 
-    /// The revision to compare at, when it is time.
+    /// Returns the revision to compare if a check is due.
     pub fn due(&mut self, now: Tick, leads: bool, handle: &Handle) -> Option<i64> {
         if leads != self.led {
             self.led = leads;
@@ -38,16 +38,16 @@ impl Checker {
         Some(self.revision)
     }
 
-    /// The own hash is there.
+    /// Records the local hash and returns the members known to differ.
     pub fn own(&mut self, revision: i64, hash: Option<(u32, i64)>) -> Vec<NodeId> {
         self.told(self.id, revision, hash)
     }
 
-    /// A member's hash is there: who is now known to differ?
+    /// Records a member's hash and returns the members known to differ.
     pub fn told(&mut self, peer: NodeId, revision: i64, hash: Option<(u32, i64)>) -> Vec<NodeId> {
         let Some(hash) = hash.filter(|_| revision == self.revision) else { return Vec::new() };
         self.told.insert(peer, hash);
-        // Only hashes over the same compacted past can be compared.
+        // Only hashes with the same compacted revision are comparable.
         let mut counts: BTreeMap<(u32, i64), usize> = BTreeMap::new();
         for hash in self.told.values() {
             *counts.entry(*hash).or_default() += 1;
@@ -59,7 +59,7 @@ impl Checker {
         if votes >= 2 {
             self.told.iter().filter(|(_, h)| differs(h)).map(|(id, _)| *id).collect()
         } else {
-            // One against one: nobody can say who is wrong, so both are named.
+            // No two members agree, so report all of them.
             let split = self.told.values().any(differs);
             if split { self.told.keys().copied().collect() } else { Vec::new() }
         }

@@ -1,5 +1,5 @@
-//! The core's thread: it gathers what has come, lets the cell take one turn,
-//! and begins what the cell wants done.
+//! The core thread's event loop: collects inputs, runs one turn of the cell and executes its
+//! outputs.
 
 use crate::callers::Callers;
 use crate::check::Checker;
@@ -25,42 +25,43 @@ use synod_store::DiskStore;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::sync::oneshot;
 
-/// The one cell of a node, until nodes host several.
+/// The cell ID in journal records and peer frames. It is constant, because each cell has its own
+/// journal and connections.
 pub(crate) const MAIN_CELL: CellId = CellId(1);
 pub(crate) const TICK: Duration = Duration::from_millis(5);
-/// Whoever was late by more did not wait for a processor: the process was paused.
+/// A longer delay indicates a paused process rather than CPU contention.
 const PAUSED: Duration = Duration::from_secs(2);
-/// A cell that rests looks so often whether its peers are there.
+/// The interval at which a quiesced cell checks that its peers are alive.
 const RESTING_LOOK: Duration = Duration::from_millis(500);
 /// Ticks between two publications of the full status.
 pub(crate) const STATUS_EVERY: u64 = 10;
 pub(crate) const REMOVED: &str = "this member was removed from the cluster; to take part again it must be \
                        added as a new one, with an empty data directory";
-/// How much a sync of the state yields to what clients wait for (Unix niceness).
+/// The Unix nice value for state syncs, which yield to client requests.
 const SYNC_NICE: i32 = 5;
-/// How much reading all of the keyspace yields to what clients wait for.
+/// The Unix nice value for full keyspace scans.
 const HASH_NICE: i32 = 10;
-/// Commits were held back, and are not any more once they were not for so long.
+/// Throttling counts as over once no commit has been throttled for this long.
 const SLOWED_OVER_MS: u64 = 2_000;
 const SLOW_APPLY: Duration = Duration::from_millis(100);
 
 pub(crate) type Answer = oneshot::Sender<Result<Reply, Failure>>;
-/// The answers of one turn, with those who wait for them.
+/// The responses of one turn, with their channels.
 pub(crate) type Answered = Vec<(Answer, Result<Reply, Failure>)>;
 
-/// Gives answers out on the doors' runtime, a turn's all at once: the core
-/// wakes that runtime once a turn, and a connection writes what it can in one
-/// piece. The channel holds no more answers than there are requests open.
+/// Delivers responses on the API runtime, one batch per turn. The core then wakes that runtime once
+/// per turn, and connections can coalesce their writes. The number of open requests bounds the
+/// channel.
 pub(crate) async fn give_out(mut turns: UnboundedReceiver<Answered>) {
     while let Some(answered) = turns.recv().await {
         for (answer, result) in answered {
-            // Whoever asked may have gone.
+            // The requester may have gone away.
             let _ = answer.send(result);
         }
     }
 }
 
-/// What comes to the core's thread.
+/// A message to the core thread.
 pub(crate) enum ToCore {
     Ask(Ask, Answer),
     Persisted(WriteSeq),
@@ -74,25 +75,24 @@ pub(crate) enum ToCore {
     },
     /// All keys were counted.
     Counted(Counted),
-    /// A long command was applied beside this thread.
+    /// A long command was applied in the background.
     Worked(Box<LongWorkDone<DiskStore>>),
     Peer {
         from: NodeId,
         cell: u32,
         message: PeerMessage,
     },
-    /// What a peer says about rest.
+    /// A peer's quiescence signal.
     Rest {
         from: NodeId,
         said: Signal,
     },
-    /// A message that came by way of another peer.
+    /// A message relayed by another peer.
     Passed {
         by: NodeId,
         passed: Passed,
     },
-    /// A peer has dialled this member, and says where it is found itself. Its
-    /// [`ToCore::Disconnected`] will follow.
+    /// A peer connected and advertised its URLs. A matching [`ToCore::Disconnected`] will follow.
     Called {
         from: NodeId,
         urls: Vec<String>,
@@ -104,13 +104,13 @@ pub(crate) enum ToCore {
         revision: i64,
         hash: Option<(u32, i64)>,
     },
-    /// The quota is another one from now on, bytes.
+    /// Sets the quota in bytes.
     Quota(u64),
     Fatal(String),
     Stop,
 }
 
-/// Tells when commits begin to be held back, and when that is over.
+/// Logs the start and end of commit throttling.
 #[derive(Default)]
 pub(crate) struct Slowed {
     since: Option<Tick>,
@@ -141,26 +141,26 @@ pub(crate) struct CoreLoop {
     pub links: Links,
     pub journal: Sender<JournalJob>,
     pub checker: Checker,
-    /// Addresses known before the state knows them.
+    /// Seed addresses, used until the state machine has the members' addresses.
     pub seeds: BTreeMap<NodeId, Vec<String>>,
     pub callers: Callers,
     pub start: Instant,
     pub next_ticket: u64,
     pub waiting: HashMap<u64, Answer>,
-    /// What this turn answered so far.
+    /// The responses collected in this turn.
     pub answered: Answered,
     pub members_changed: bool,
     pub was_member: bool,
     pub ticks: u64,
     pub slowed: Slowed,
-    /// The state is on another thread, which applies a long command.
+    /// Whether another thread holds the state machine to apply a long command.
     pub working: bool,
     pub end: Option<Result<(), String>>,
     pub rest: Rest,
 }
 
 impl ToCore {
-    /// Whether a cell that rests may go on with that.
+    /// Returns whether a quiesced cell can handle this message without waking.
     fn is_calm(&self) -> bool {
         match self {
             ToCore::Peer { message: PeerMessage::Consensus(message), .. } => message.is_heartbeat(),
@@ -172,7 +172,7 @@ impl ToCore {
 }
 
 impl CoreLoop {
-    /// The cell's time: it stands still while that rests.
+    /// Returns the cell's time, which is paused while the cell is quiesced.
     fn now(&self) -> Tick {
         let real = self.real_ms();
         Tick(real - self.rest.stood(real))
@@ -185,7 +185,7 @@ impl CoreLoop {
     fn stand(&self) -> Stand {
         let status = self.cell.consensus_status();
         Stand {
-            // The first cell's members watch each other for all.
+            // The first cell never quiesces, because it monitors the peers for all cells.
             at_rest: self.handle.cell() != FIRST_CELL && self.cell.is_at_rest(),
             leader: status.leader,
             leads: status.role == Role::Leader,
@@ -205,7 +205,7 @@ impl CoreLoop {
         to.iter().for_each(|to| self.links.say(*to, &said));
     }
 
-    /// Proposes to the others to rest, when it is time.
+    /// Proposes quiescence to the peers when it is due.
     fn maybe_rest(&mut self) {
         let stand = self.stand();
         let others = self.others();
@@ -226,7 +226,7 @@ impl CoreLoop {
         self.links.rest(self.rest.is_on());
     }
 
-    /// Something happens: the cell's clock goes on, and that of the others.
+    /// Records activity. Resumes a quiesced cell's clock and wakes its peers.
     fn disturb(&mut self) {
         if self.rest.disturb(self.real_ms()) {
             self.links.rest(false);
@@ -234,7 +234,7 @@ impl CoreLoop {
         }
     }
 
-    /// Runs until told to stop or forced to.
+    /// Runs until a stop request or a fatal error.
     pub async fn run(mut self, answers: UnboundedSender<Answered>) -> Result<(), String> {
         let mailbox = self.handle.0.mailbox.clone();
         let (mut inbox, mut out) = (Vec::new(), Vec::new());
@@ -262,8 +262,8 @@ impl CoreLoop {
                 ticker.reset();
             }
             let now = self.now();
-            // Messages before the tick: what waited in the queue while this
-            // process was starved must not look like silence.
+            // Handle messages before the tick, so that messages queued during a process pause are
+            // not mistaken for silence.
             let (begun, applied) = (Instant::now(), self.cell.applied());
             for item in inbox.drain(..) {
                 self.take(item, now, &mut out);
@@ -275,7 +275,7 @@ impl CoreLoop {
             if self.cell.applied() > applied {
                 self.count_apply(begun.elapsed());
             }
-            // Whoever is answered finds the membership that the answer speaks of.
+            // Publish first, so that a client sees the membership that its response refers to.
             if out.iter().any(|o| matches!(o, CellOutput::Members(_))) {
                 self.publish_status();
             }
@@ -284,12 +284,12 @@ impl CoreLoop {
             }
             self.publish();
             if !self.answered.is_empty() {
-                // Nobody takes them once the doors' runtime has ended.
+                // Sending fails once the API runtime has shut down.
                 let _ = answers.send(std::mem::take(&mut self.answered));
             }
             if let Some(end) = self.end.take() {
-                // The files of the state are let go before this member is said to have ended. One
-                // that has to stop does so at once.
+                // Release the state's files before reporting a clean stop. A fatal error stops
+                // immediately.
                 while self.working && end.is_ok() {
                     mailbox.wait().await;
                     mailbox.take(&mut inbox);
@@ -301,7 +301,7 @@ impl CoreLoop {
     }
 
     fn tick(&mut self, due: tokio::time::Instant, now: Tick, out: &mut Vec<CellOutput>) {
-        // Timers always come a little late. It counts when another tick should have come meanwhile.
+        // Timers are always slightly late. Count only delays of at least one tick.
         if let Some(late) = Some(due.elapsed()).filter(|late| *late >= TICK) {
             self.handle.0.metrics.tick_late_us.add(late.min(PAUSED).as_micros() as u64);
         }
@@ -397,7 +397,7 @@ impl CoreLoop {
         self.cell.step(now, input, out);
     }
 
-    /// Sends a message on, or gives it back if it is for this member.
+    /// Relays a message, or returns it if it is addressed to this member.
     fn pass(
         &mut self,
         by: NodeId,
@@ -414,7 +414,7 @@ impl CoreLoop {
             return None;
         }
         if self.links.heard_by(from, by)? {
-            // What was sent straight since the cut is lost, and no connection ended.
+            // Messages sent directly since the link failed were lost without a disconnect.
             self.cell.step(now, CellInput::Again(from), out);
         }
         PeerMessage::decode(payload).ok()
@@ -426,7 +426,7 @@ impl CoreLoop {
                 let last = self.cell.last_index();
                 let job = JournalJob::Write { cell: MAIN_CELL, seq, record, last };
                 if self.journal.send(job).is_err() && self.end.is_none() {
-                    // Its thread has ended and says why through the mailbox.
+                    // The journal thread reports its error through the mailbox.
                     tracing::debug!("the journal's thread has ended");
                 }
             }
@@ -467,8 +467,8 @@ impl CoreLoop {
         }
     }
 
-    /// A turn that applied something: its time is that of the commit to the
-    /// state and little else.
+    /// Records the duration of a turn that applied entries, which is dominated by the commit to the
+    /// store.
     fn count_apply(&self, took: Duration) {
         let metrics = &self.handle.0.metrics;
         metrics.apply.observe_us(took.as_micros() as u64);
@@ -477,9 +477,8 @@ impl CoreLoop {
         }
     }
 
-    /// A member that was removed has no part in the cluster any more. Its own
-    /// state says so when it applied its removal; if it never got that far, or
-    /// was away, its peers refuse it, and a majority of them is believed.
+    /// Stops a removed member. It learns of its removal by applying it or, if it never received
+    /// that entry, from a majority of its peers refusing it.
     fn stop_if_removed(&mut self) {
         let id = self.handle.id();
         let here = self.cell.membership().all().contains(&id);
@@ -492,7 +491,7 @@ impl CoreLoop {
         }
     }
 
-    /// A peer that could not be asked at the start knows of more promises than this member does.
+    /// Stops if a peer that was unreachable at startup reports that this member has lost promises.
     fn stop_if_it_forgot(&mut self) {
         let Some(what) = self.links.forgotten() else { return };
         let noted = recall::give_up(&self.handle.0.data, &what);
@@ -510,7 +509,7 @@ impl CoreLoop {
         }
     }
 
-    /// Makes the store durable without holding up the turn.
+    /// Syncs the store in the background.
     fn sync_state(&mut self, index: u64) {
         let Some(syncer) = self.cell.state().map(|state| state.store().syncer()) else { return };
         self.beside("state-sync", SYNC_NICE, move || {
@@ -518,12 +517,12 @@ impl CoreLoop {
         });
     }
 
-    /// Has a long command applied without holding up the turn.
+    /// Applies a long command in the background.
     fn apply_apart(&mut self) {
         let Some(work) = self.cell.take_work() else { return };
         self.working = true;
         let handle = self.handle.clone();
-        // It is no nicer than others: they wait for what it holds.
+        // Run at normal priority, because requests wait for the state machine.
         self.beside("state-apply", 0, move || {
             let begun = Instant::now();
             let done = work.run();
@@ -532,13 +531,13 @@ impl CoreLoop {
         });
     }
 
-    /// Reads for a snapshot without holding up the turn.
+    /// Reads snapshot chunks in the background.
     fn read_snapshot(&mut self, job: SnapshotJob) {
         self.beside("state-read", SYNC_NICE, move || ToCore::SnapshotRead(job.run()));
     }
 
-    /// Does long work on a thread of its own (one that is nicer stays so) and tells the
-    /// core's what came of it.
+    /// Runs `work` on a new thread and sends its result to the core. Threads are not reused,
+    /// because a nice value cannot be lowered again.
     fn beside(&mut self, name: &str, nice: i32, work: impl FnOnce() -> ToCore + Send + 'static) {
         let mailbox = self.handle.0.mailbox.clone();
         let run = move || {
@@ -550,7 +549,7 @@ impl CoreLoop {
         }
     }
 
-    /// Dials whom the state, the membership and the bootstrap name.
+    /// Updates the peer links from the state machine, the membership and the seed addresses.
     fn refresh_links(&mut self) {
         self.members_changed = false;
         let mut book = BTreeMap::new();
@@ -569,7 +568,7 @@ impl CoreLoop {
         self.links.update(&book);
     }
 
-    /// What others read without asking.
+    /// Publishes the status fields that other threads read directly.
     fn publish(&mut self) {
         let shared = &self.handle.0;
         shared.metrics.turns.inc();
@@ -612,7 +611,7 @@ impl CoreLoop {
 
     fn start_hash_round(&mut self, revision: i64) {
         let others = self.others();
-        // Alone it would read all keys, and have nothing to compare their hash with.
+        // A single member has nothing to compare with, so skip the scan.
         if !others.is_empty() {
             self.compute_hash(None, revision);
         }
@@ -624,7 +623,7 @@ impl CoreLoop {
     fn compute_hash(&self, peer: Option<NodeId>, revision: i64) {
         let published = self.handle.published();
         let mailbox = self.handle.0.mailbox.clone();
-        // A thread of its own, as for a sync: it reads all there is.
+        // Use a separate thread, because hashing reads the whole keyspace.
         let hash = move || {
             let _ = rustix::process::nice(HASH_NICE);
             let hash = match published.hash_kv(revision) {
@@ -661,7 +660,7 @@ impl CoreLoop {
         }
     }
 
-    /// A majority's word against a member's: the leader raises the alarm.
+    /// Raises the corruption alarm for members whose hash differs.
     fn corrupt(&mut self, members: Vec<NodeId>) {
         use synod_mvcc::{AlarmKind, Command};
         for member in members {

@@ -1,40 +1,40 @@
-//! The way to a peer that does not hear this member though a third one reaches both.
+//! Relays messages through a third member when the direct link to a peer fails.
 //!
-//! A protocol alone survives a cut link, but the follower behind it hears nothing: it takes no
-//! writes, and whoever asks it waits. So a message for a peer whose echoes stay out goes to the
-//! others, and each of them passes it on to the peer if it can.
+//! The protocol survives a failed link, but the isolated follower receives nothing, so its clients'
+//! requests hang. Messages for a peer that stops echoing probes therefore go to the other members,
+//! which relay them if they can.
 //!
 //! **Invariants**
-//! - A message is passed on once: there are no circles.
-//! - A peer takes such a message only from a process whose promises it has compared
-//!   (`recall.rs`), as on a connection of its own.
-//! - While nobody answers on the detour, little is sent there: the peer is most likely down.
+//! - A message is relayed at most once, so there are no loops.
+//! - As on direct connections, a peer accepts a relayed message only from a process whose promises
+//!   it has verified (`recall.rs`).
+//! - Relaying is rate-limited until the peer responds, because it is probably down.
 
 use bytes::{Buf, Bytes};
 use std::io;
 use synod_base::NodeId;
 
-/// The number of no cell: frames that are to be passed on.
+/// The reserved cell number of relayed frames.
 pub(crate) const DETOUR_CELL: u32 = u32::MAX - 1;
-/// An echo that stays out for longer shows that the peer does not hear, ms.
+/// The echo timeout after which the direct link counts as failed.
 const DEAF_MS: u64 = 300;
-/// Who was heard on the detour so lately is reached there, ms.
+/// How long a relay stays in use after the peer's last relayed message.
 const LATELY_MS: u64 = 1_000;
-/// While nobody answers there, a message is tried so often, ms, and only a small one, bytes.
+/// The interval and size limit for relay attempts while the peer does not respond.
 const TRY_EVERY_MS: u64 = 20;
 const TRY_BYTES_MAX: usize = 4 << 10;
-/// After so long nobody is expected to answer soon, and a try is rarer, ms.
+/// After this long without a response, relay attempts use the longer interval.
 const HOPE_MS: u64 = 5_000;
 const TRY_LATER_MS: u64 = 500;
 
-/// A message on its detour.
+/// A relayed message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Passed {
     pub from: NodeId,
-    /// The sender's process, as it says when it dials.
+    /// The sender's incarnation, as announced when it connects.
     pub life: u64,
     pub to: NodeId,
-    /// The frame's payload, had it come straight.
+    /// The payload of the original frame.
     pub payload: Bytes,
 }
 
@@ -57,63 +57,64 @@ impl Passed {
     }
 }
 
-/// What is known of the ways to one peer. Times in ms of one clock.
+/// The routing state for one peer. Times are in milliseconds of one clock.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct Ways {
-    /// Since when an echo has been waited for.
+    /// The send time of the outstanding probe.
     probed: Option<u64>,
-    /// When the latest probe left that was echoed.
+    /// The send time of the last echoed probe.
     echoed: u64,
-    /// Since when the peer has not been reached straight.
+    /// The time at which the direct link failed.
     cut: Option<u64>,
-    /// By whom a message of the peer came last on a detour, and when; and since when they have.
+    /// The relay and arrival time of the peer's last relayed message. `since` is when relaying
+    /// began.
     heard: Option<(NodeId, u64)>,
     since: u64,
     tried: Option<u64>,
 }
 
-/// Where a message goes.
+/// The route of a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Way {
     Straight,
-    /// By the one who brought the peer's last message.
+    /// Through the member that relayed the peer's last message.
     By(NodeId),
-    /// By everybody: one of them may reach the peer.
+    /// Through all other members, in case one reaches the peer.
     ByAll,
 }
 
 impl Ways {
-    /// A probe leaves.
+    /// Records that a probe was sent.
     pub fn probe(&mut self, now: u64) {
         self.probed = Some(now);
     }
 
-    /// Its echo is here.
+    /// Records the probe's echo.
     pub fn echo(&mut self) {
         self.echoed = self.probed.take().unwrap_or(self.echoed);
     }
 
-    /// A new connection: nobody waits for an echo any more.
+    /// Clears the outstanding probe on a new connection.
     pub fn connect(&mut self) {
         self.probed = None;
     }
 
-    /// For how long an echo has stayed out.
+    /// Returns the age of the outstanding probe.
     pub fn waits_ms(&self, now: u64) -> u64 {
         self.probed.map_or(0, |at| now.saturating_sub(at))
     }
 
-    /// Whether the peer does not hear what is sent straight to it.
+    /// Returns whether the direct link to the peer has failed.
     pub fn is_deaf(&self, now: u64, connected: bool) -> bool {
         !connected || self.waits_ms(now) > DEAF_MS
     }
 
-    /// Whether it was heard on a detour a moment ago.
+    /// Returns the member that recently relayed a message from the peer, if any.
     pub fn is_heard_by(&self, now: u64) -> Option<NodeId> {
         self.heard.filter(|(_, at)| now.saturating_sub(*at) < LATELY_MS).map(|(by, _)| by)
     }
 
-    /// A message of the peer came by this member. Whether that is new.
+    /// Records a message relayed by `by`, and returns whether relaying has just begun.
     pub fn heard(&mut self, by: NodeId, now: u64) -> bool {
         let new = self.is_heard_by(now).is_none();
         if new {
@@ -123,13 +124,14 @@ impl Ways {
         new
     }
 
-    /// By whom the peer is reached: it takes a detour, and nothing has shown since that it need not.
+    /// Returns the relay in use, unless the direct link has since proved to work.
     fn by(&self, now: u64, connected: bool) -> Option<NodeId> {
         let straight = self.echoed > self.since && !self.is_deaf(now, connected);
         self.is_heard_by(now).filter(|_| !straight)
     }
 
-    /// Whether a message may have to go by way of others: otherwise nobody needs to encode it first.
+    /// Returns whether a message may need relaying. If not, the caller can skip encoding it in
+    /// advance.
     pub fn may_be_around(&mut self, now: u64, connected: bool) -> bool {
         let around = self.is_deaf(now, connected) || self.by(now, connected).is_some();
         if !around {
@@ -138,7 +140,7 @@ impl Ways {
         around
     }
 
-    /// Where a message of so many bytes goes now.
+    /// Chooses the route for a message of `bytes` bytes.
     pub fn choose(&mut self, now: u64, connected: bool, bytes: usize) -> Way {
         if let Some(by) = self.by(now, connected) {
             return Way::By(by);

@@ -1,4 +1,4 @@
-//! Real files under the journal.
+//! The journal's file system backend.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -7,18 +7,18 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use synod_wal::Disk;
 
-/// A new segment is filled in pieces of this size. Linux keeps a file in pieces as large as the writes that
-/// made it, and passes over all of a piece whenever a part of it is written and synced.
+/// The write size for zero-filling a new segment. Linux caches a file in units as large as the
+/// writes that created it, and processes a whole unit whenever part of it is written and synced.
 const ZEROS_AT_ONCE: usize = 16 << 10;
 
-/// A directory of the journal.
+/// A journal directory.
 pub struct FileDisk {
     dir: PathBuf,
     open: BTreeMap<String, File>,
 }
 
 impl FileDisk {
-    /// Opens `dir`, making it if need be.
+    /// Opens `dir`, creating it if missing.
     pub fn open(dir: &Path) -> io::Result<FileDisk> {
         std::fs::create_dir_all(dir)?;
         if let Some(parent) = dir.parent() {

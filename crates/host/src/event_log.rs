@@ -1,11 +1,11 @@
-//! Decisions as lines of the log: the sentence that they are, and what it is about as
-//! fields, by the names that all lines use (`docs/reference/logs.md`).
+//! Logs cell events as a message plus structured fields with the standard names
+//! (`docs/reference/logs.md`).
 
 use synod_base::NodeId;
 use synod_cell::CellEvent;
 use synod_consensus::Event;
 
-/// What a decision is about.
+/// The structured fields of an event.
 #[derive(Default)]
 struct About<'a> {
     peer: Option<NodeId>,
@@ -21,7 +21,7 @@ struct About<'a> {
     error: Option<&'a str>,
 }
 
-/// Writes the line.
+/// Logs an event.
 pub(crate) fn log(event: &CellEvent) {
     let about = match event {
         CellEvent::Consensus(event) => of_protocol(event),
@@ -45,7 +45,7 @@ pub(crate) fn log(event: &CellEvent) {
     );
 }
 
-/// The kind of decision: `BecameLeader` is `became_leader`.
+/// Returns the event's name in snake case, such as `became_leader` for `BecameLeader`.
 fn name(event: &CellEvent) -> String {
     let text = match event {
         CellEvent::Consensus(event) => format!("{event:?}"),

@@ -1,20 +1,21 @@
-//! Recent revisions for watches: the core fills them in and doors follow.
+//! Recent revisions for watches, written by the core and read by the API servers.
 
 use std::sync::{Mutex, MutexGuard};
 use synod_mvcc::{Recent, Revision, Since};
 use tokio::sync::watch;
 
-/// Revisions with more events are dropped on a thread of their own.
+/// Evicted revisions with more events than this are freed on a separate thread.
 const EVENTS_AT_ONCE: usize = 10_000;
 
-/// The last revisions, bounded in bytes; who falls behind reads history.
+/// A byte-bounded buffer of recent revisions. A watcher that falls behind reads from history
+/// instead.
 pub struct Feed {
     recent: Mutex<Recent>,
     latest: watch::Sender<i64>,
 }
 
 impl Feed {
-    /// An empty feed that begins after `revision`.
+    /// Creates an empty feed that starts after `revision`.
     pub fn new(revision: i64, bytes_max: usize) -> Feed {
         let recent = Mutex::new(Recent::new(revision, bytes_max));
         Feed { recent, latest: watch::Sender::new(revision) }
@@ -31,30 +32,30 @@ impl Feed {
         };
         self.latest.send_replace(newest);
         if left.iter().map(|revision| revision.events.len()).sum::<usize>() > EVENTS_AT_ONCE {
-            // Heartbeats must not wait for it. Without a thread it is done here.
+            // Freeing must not delay heartbeats. It happens inline only if the thread cannot start.
             let drop = std::thread::Builder::new().name("tokio-drop".into());
             let _ = drop.spawn(move || std::mem::drop(left));
         }
     }
 
-    /// The state was replaced: what came before is not in here.
+    /// Clears the feed after a snapshot replaced the state.
     pub(crate) fn reset(&self, revision: i64) {
         self.lock().reset(revision);
         self.latest.send_replace(revision);
     }
 
-    /// Everything after `revision`, and the newest revision that this covers;
-    /// `None` when some of it has left.
+    /// Returns all changes after `revision` and the newest revision covered, or `None` if some have
+    /// been evicted.
     pub fn since(&self, revision: i64) -> Option<Since> {
         self.lock().since(revision)
     }
 
-    /// The newest revision.
+    /// Returns the newest revision.
     pub fn newest(&self) -> i64 {
         self.lock().newest()
     }
 
-    /// Wakes whenever there is something new; holds the newest revision.
+    /// Subscribes to changes of the newest revision.
     pub fn subscribe(&self) -> watch::Receiver<i64> {
         self.latest.subscribe()
     }

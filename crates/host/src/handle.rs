@@ -1,4 +1,4 @@
-//! How a door reaches its member.
+//! The handle through which API servers access a member.
 
 use crate::cells::Seats;
 use crate::core_loop::ToCore;
@@ -20,7 +20,7 @@ use synod_mvcc::{Outcome, Published, Reader, Store};
 use synod_net::Tls;
 use tokio::sync::{oneshot, watch};
 
-/// Who asks to be let in again asks each peer at least so often.
+/// A rejoining member contacts each peer at least this often.
 const ASKS_AGAIN: Duration = Duration::from_secs(60);
 
 /// A pinned view of the store that the host uses.
@@ -29,24 +29,24 @@ pub type HostView = <synod_store::DiskStore as Store>::View;
 /// An event with the wall time at which this node saw it.
 #[derive(Clone, Debug)]
 pub struct LoggedEvent {
-    /// When.
+    /// The wall-clock time.
     pub at: SystemTime,
-    /// What, and why.
+    /// The event.
     pub event: CellEvent,
 }
 
-/// Why a request has no answer.
+/// The reason why a request failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RequestError {
-    /// The cell says why.
+    /// The cell reported a failure.
     Failed(Failure),
     /// This node is stopping; the request may or may not take effect.
     Stopped,
 }
 
-/// How many events are kept to look at.
+/// The number of recent events kept in memory.
 const EVENTS_KEPT: usize = 2_000;
-/// What a request takes beside its command's bytes, about.
+/// The approximate size of a request, excluding its command.
 const ASK_BYTES: usize = 256;
 const SLOW_READ: std::time::Duration = std::time::Duration::from_secs(1);
 
@@ -67,12 +67,12 @@ pub(crate) struct Shared {
     pub term: AtomicU64,
     pub leads: AtomicBool,
     pub learner: AtomicBool,
-    /// A linearizable read needs nobody else (see [`synod_consensus::Status`]).
+    /// Whether linearizable reads can be served locally (see [`synod_consensus::Status`]).
     pub reads_alone: AtomicBool,
     /// The node has opened its client ports. Only the first cell's is set.
     pub ports_open: AtomicBool,
     pub status: Mutex<Arc<CellStatus>>,
-    /// Lease clock, and when it stood there.
+    /// The lease clock and the time at which it was sampled.
     pub lease_clock: Mutex<(u64, Instant)>,
     pub events: Mutex<VecDeque<LoggedEvent>>,
     pub stopped: watch::Sender<Option<Result<(), String>>>,
@@ -81,13 +81,13 @@ pub(crate) struct Shared {
     pub silent: Mutex<BTreeMap<NodeId, Silence>>,
     pub hearings: Mutex<BTreeMap<NodeId, Hearing>>,
     pub lives: Lives,
-    /// Members that run without their data and ask to be let in again, and when they did so last.
+    /// Members that lost their data and asked to rejoin, with the time of their last request.
     pub returning: Mutex<BTreeMap<NodeId, Instant>>,
-    /// What it had forgotten, so that it came back as a new member; empty: nothing.
+    /// A description of the lost promises that made this member rejoin under a new ID, or empty.
     pub forgot: String,
 }
 
-/// A member, as doors see it. Cheap to clone; works from any thread.
+/// A handle to a member. Cheap to clone and usable from any thread.
 #[derive(Clone)]
 pub struct Handle(pub(crate) Arc<Shared>);
 
@@ -115,8 +115,8 @@ impl Handle {
         }
     }
 
-    /// Has work agreed on and applied here; gives its outcome with the store's
-    /// revision then and the ballot.
+    /// Proposes `work` and waits until it is applied locally. Returns the outcome, the resulting
+    /// revision and the ballot.
     pub async fn propose(&self, work: Work) -> Result<(Outcome, i64, u64), RequestError> {
         match self.ask(Ask::Propose(work)).await? {
             Reply::Applied { outcome, revision, term } => Ok((outcome, revision, term)),
@@ -124,7 +124,7 @@ impl Handle {
         }
     }
 
-    /// Waits until what is published here is at least as recent as this call.
+    /// Waits until the locally published state is at least as recent as this call.
     pub async fn barrier(&self) -> Result<(), RequestError> {
         if self.0.reads_alone.load(Ordering::Acquire) {
             return Ok(());
@@ -140,62 +140,62 @@ impl Handle {
         answer
     }
 
-    /// Hands leadership over; only the leader can.
+    /// Transfers leadership. Fails unless this member is the leader.
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<(), RequestError> {
         self.ask(Ask::Transfer(to)).await.map(drop)
     }
 
-    /// What is shown to peers, if they speak TLS.
+    /// Returns the TLS configuration for peer connections, if any.
     pub fn tls(&self) -> Option<&Arc<Tls>> {
         self.0.tls.as_ref()
     }
 
-    /// What was last published here.
+    /// Returns the latest locally published state.
     pub fn published(&self) -> Arc<Published<HostView>> {
         self.0.reader.published()
     }
 
-    /// This member.
+    /// Returns this member's ID.
     pub fn id(&self) -> NodeId {
         self.0.id
     }
 
-    /// What its cell runs.
+    /// Returns the cell's consensus protocol.
     pub fn protocol(&self) -> Protocol {
         self.0.protocol
     }
 
-    /// Its cluster.
+    /// Returns the cluster ID.
     pub fn cluster_id(&self) -> u64 {
         self.0.cluster
     }
 
-    /// Whom it holds for the leader.
+    /// Returns the leader, if known.
     pub fn leader(&self) -> Option<NodeId> {
         Some(NodeId(self.0.leader.load(Ordering::Acquire))).filter(|l| l.is_some())
     }
 
-    /// The present ballot.
+    /// Returns the current ballot.
     pub fn term(&self) -> u64 {
         self.0.term.load(Ordering::Acquire)
     }
 
-    /// Whether it leads.
+    /// Returns whether this member is the leader.
     pub fn leads(&self) -> bool {
         self.0.leads.load(Ordering::Acquire)
     }
 
-    /// Where it stands, at most a few ticks old.
+    /// Returns the status, which is at most a few ticks old.
     pub fn status(&self) -> Arc<CellStatus> {
         self.0.status.lock().unwrap_or_else(|e| e.into_inner()).clone()
     }
 
-    /// Whether it only receives the log and does not count.
+    /// Returns whether this member is a non-voting learner.
     pub fn is_learner(&self) -> bool {
         self.0.learner.load(Ordering::Relaxed)
     }
 
-    /// Lease time now by this node's reckoning, ms (exact on the leader).
+    /// Returns this node's estimate of the lease clock in milliseconds (exact on the leader).
     pub fn lease_clock(&self) -> u64 {
         let (clock, at) = *self.0.lease_clock.lock().unwrap_or_else(|e| e.into_inner());
         clock + at.elapsed().as_millis() as u64
@@ -207,74 +207,75 @@ impl Handle {
         self.0.ports_open.store(true, Ordering::Release);
     }
 
-    /// Recent revisions, for watches.
+    /// Returns the feed of recent revisions for watches.
     pub fn feed(&self) -> &Feed {
         &self.0.feed
     }
 
-    /// What the host counts.
+    /// Returns the host's metrics.
     pub fn metrics(&self) -> &Metrics {
         &self.0.metrics
     }
 
-    /// Recent decisions, oldest first.
+    /// Returns the recent events, oldest first.
     pub fn events(&self) -> Vec<LoggedEvent> {
         let events = self.0.events.lock().unwrap_or_else(|e| e.into_inner());
         events.iter().cloned().collect()
     }
 
-    /// Decisions after a moment, oldest first.
+    /// Returns the events after `moment`, oldest first.
     pub fn events_after(&self, moment: SystemTime) -> Vec<LoggedEvent> {
         let events = self.0.events.lock().unwrap_or_else(|e| e.into_inner());
         let first = events.partition_point(|event| event.at <= moment);
         events.range(first..).cloned().collect()
     }
 
-    /// The folder with the data.
+    /// Returns the data directory.
     pub fn data_dir(&self) -> &Path {
         &self.0.data
     }
 
-    /// Bytes that the store takes on disk, as of a moment ago.
+    /// Returns the store's size on disk in bytes, as last sampled.
     pub fn disk_bytes(&self) -> u64 {
         self.0.store_disk.load(Ordering::Relaxed)
     }
 
-    /// The peers that take messages from this member, as of a moment ago.
+    /// Returns the peers with an open outbound connection, as last sampled.
     pub fn connected(&self) -> BTreeSet<NodeId> {
         self.0.connected.lock().unwrap_or_else(|e| e.into_inner()).clone()
     }
 
-    /// The peers whose machines answer and whose processes do not, as of a moment ago.
+    /// Returns the peers whose machine is reachable but whose process does not respond, as last
+    /// sampled.
     pub fn silent(&self) -> BTreeMap<NodeId, Silence> {
         self.0.silent.lock().unwrap_or_else(|e| e.into_inner()).clone()
     }
 
-    /// What this member thinks of each peer, by its heartbeats, as of a moment ago.
+    /// Returns the failure detector's view of each peer, as last sampled.
     pub fn hearings(&self) -> BTreeMap<NodeId, Hearing> {
         self.0.hearings.lock().unwrap_or_else(|e| e.into_inner()).clone()
     }
 
-    /// Whether that member runs without its data, and asks to be let in again.
+    /// Returns whether `member` has lost its data and is asking to rejoin.
     pub fn returns(&self, member: NodeId) -> bool {
         let all = self.0.returning.lock().unwrap_or_else(|e| e.into_inner());
         all.get(&member).is_some_and(|asked| asked.elapsed() < ASKS_AGAIN)
     }
 
-    /// These members run without their data, and have just asked to be let in again.
+    /// Records a rejoin request for members that lost their data.
     pub(crate) fn note_returning(&self, members: &[NodeId]) {
         let mut all = self.0.returning.lock().unwrap_or_else(|e| e.into_inner());
         all.retain(|_, asked| asked.elapsed() < ASKS_AGAIN);
         all.extend(members.iter().map(|id| (*id, Instant::now())));
     }
 
-    /// What this member had forgotten of its promises at its start, because of which it came back
-    /// as a new one; empty: nothing.
+    /// Describes the lost promises that made this member rejoin under a new ID at startup. Empty if
+    /// there were none.
     pub fn forgot(&self) -> &str {
         &self.0.forgot
     }
 
-    /// When this process started.
+    /// Returns the time at which this member started.
     pub fn started(&self) -> SystemTime {
         self.0.started
     }
@@ -284,7 +285,7 @@ impl Handle {
         self.0.mailbox.push(ToCore::Stop);
     }
 
-    /// Until the member has stopped; the error says why it had to.
+    /// Waits until the member has stopped. Returns the error if a failure stopped it.
     pub async fn stopped(&self) -> Result<(), String> {
         let mut rx = self.0.stopped.subscribe();
         let end = rx.wait_for(Option::is_some).await.map(|r| r.clone());

@@ -1,4 +1,4 @@
-//! Who a member is: `member.json` of its data directory.
+//! A member's identity, stored in `member.json` in its data directory.
 
 use crate::bootstrap::{StartError, fail};
 use crate::disk::{sync_dir, write_atomically};
@@ -12,27 +12,27 @@ use synod_consensus::Protocol;
 /// Version of the data directory's layout.
 pub(crate) const LAYOUT: u32 = 1;
 
-/// Who a member is, kept in `member.json` of its data directory.
+/// A member's identity, stored in `member.json` in its data directory.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Identity {
     /// Version of the directory's layout.
     pub format: u32,
-    /// The cluster.
+    /// The cluster ID.
     pub cluster: u64,
-    /// The member.
+    /// The member ID.
     pub id: u64,
-    /// Its protocol.
+    /// The consensus protocol.
     pub protocol: String,
-    /// The first voters; empty for one that joined later.
+    /// The initial voters, or empty if this member joined later.
     pub(crate) voters: Vec<u64>,
-    /// Who was there when it joined.
+    /// The members at the time it joined.
     pub(crate) seeds: Vec<PeerInfo>,
-    /// Whether its journal was begun: from then on it must be there.
+    /// Whether the journal has been created. From then on, a missing journal is an error.
     #[serde(default)]
     pub(crate) journal: bool,
 }
 
-/// What it says, if it is there.
+/// Reads `member.json`, if it exists.
 pub(crate) fn read_identity(dir: &Path) -> Result<Option<Identity>, StartError> {
     let path = dir.join("member.json");
     let bytes = match std::fs::read(&path) {
@@ -58,7 +58,7 @@ pub(crate) fn member_id(urls: &[String], token: &str, life: u64) -> u64 {
     hash64(&[sorted.join(",").as_bytes(), token.as_bytes(), &life.to_le_bytes()]).max(1)
 }
 
-/// The first members by id: (id, name, peer URLs).
+/// Returns the name and peer URLs of each initial member, by ID.
 pub(crate) fn first_members(initial_cluster: &[(String, String)], token: &str) -> FirstMembers {
     let mut by_name: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for (name, url) in initial_cluster {
@@ -72,21 +72,21 @@ pub(crate) fn first_members(initial_cluster: &[(String, String)], token: &str) -
 
 pub(crate) type FirstMembers = BTreeMap<u64, (String, Vec<String>)>;
 
-/// Whether anything of a journal is in a data directory.
+/// Returns whether a data directory contains any journal segment.
 pub(crate) fn has_journal(dir: &Path) -> bool {
     let entries = std::fs::read_dir(dir.join("journal"));
     entries.is_ok_and(|all| all.flatten().any(|e| e.path().extension().is_some_and(|x| x == "seg")))
 }
 
 impl Identity {
-    /// What is missing of what this member had written, if anything is.
+    /// Describes any data that this member had written and that is now missing.
     pub(crate) fn missing(&self, dir: &Path) -> Option<String> {
         let journal = dir.join("journal");
         (self.journal && !has_journal(dir))
             .then(|| format!("the journal is gone: no segments are in {}", journal.display()))
     }
 
-    /// Makes it durable.
+    /// Writes `member.json` durably.
     pub(crate) fn write(&self, dir: &Path) -> Result<(), StartError> {
         let json = serde_json::to_vec_pretty(self).map_err(fail("member.json"))?;
         write_atomically(&dir.join("member.json"), &json)
@@ -94,7 +94,7 @@ impl Identity {
         sync_dir(dir).map_err(fail("cannot sync the data directory"))
     }
 
-    /// That of a first member of a new cluster.
+    /// Creates the identity of an initial member of a new cluster.
     pub(crate) fn first(
         name: &str,
         members: &FirstMembers,
@@ -110,7 +110,8 @@ impl Identity {
         };
         let voters: Vec<u64> = members.keys().copied().collect();
         let all = voters.iter().flat_map(|id| id.to_le_bytes()).collect::<Vec<_>>();
-        // First members that were given different protocols must not meet.
+        // Hash the protocol too, so that members configured with different protocols cannot form a
+        // cluster.
         let protocol_name = protocol.to_string();
         let cluster = hash64(&[&all, token.as_bytes(), protocol_name.as_bytes()]).max(1);
         Ok(Identity {

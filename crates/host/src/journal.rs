@@ -1,6 +1,5 @@
-//! The journal's thread: it takes everything that waits, writes it as one
-//! batch, sleeps in the sync, and says what is durable. One sync in flight;
-//! what comes meanwhile makes the next batch (group commit without a timer).
+//! The journal thread. It writes all queued records as one batch, syncs, and reports what is
+//! durable. Records that arrive during a sync form the next batch (group commit without a timer).
 
 use crate::backlog::Backlog;
 use crate::core_loop::ToCore;
@@ -16,13 +15,13 @@ use synod_base::{CellId, NodeId};
 use synod_consensus::{Record, WriteSeq};
 use synod_wal::{Disk, Journal, JournalError, Retention};
 
-/// What the core asks of the journal's thread.
+/// A request from the core to the journal thread.
 pub(crate) enum JournalJob {
     /// Append; `last` is the last log index that any record so far may hold.
     Write { cell: CellId, seq: WriteSeq, record: Record, last: u64 },
-    /// Records that only concern indexes up to this may go.
+    /// Records that only concern indexes up to `upto` may be dropped.
     Forget { upto: u64 },
-    /// Keep the entries from this index on for a peer, as far as there is room.
+    /// Retain the entries from this index on for a peer, as far as space allows.
     Keep { from: Option<u64> },
     /// Read entries back for a peer.
     Read { to: NodeId, from: u64, upto: u64 },
@@ -71,8 +70,8 @@ fn run(
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             },
         };
-        // Where threads wait for a processor, the core's among them may have more
-        // for this sync; where none waits, this returns at once.
+        // Under CPU contention, let the core thread add records to this batch. Otherwise this
+        // returns immediately.
         std::thread::yield_now();
         let mut done: Option<WriteSeq> = None;
         let mut forget = None;
@@ -91,7 +90,7 @@ fn run(
                 JournalJob::Keep { from } => backlog.index.keep_from(from),
                 JournalJob::Read { to, from, upto } => backlog.read(to, from, upto, mailbox),
             }
-            // What is taken must fit one segment, and not delay the first too long.
+            // A batch must fit in one segment and must not delay its first record too long.
             let bytes = buffer.len() + 64 * records.len();
             job = if bytes < BATCH_BYTES_MAX { jobs.try_recv().ok() } else { None };
         }
@@ -120,8 +119,8 @@ fn run(
     }
 }
 
-/// Makes the next segment while the present one is written to, on a thread of
-/// its own: zeroing and syncing it would hold up a batch for long.
+/// Preallocates the next segment on a separate thread, because zeroing and syncing it would stall a
+/// batch.
 pub(crate) struct SpareMaker {
     dir: PathBuf,
     segment_bytes: u64,
@@ -137,7 +136,7 @@ impl SpareMaker {
         if let Some(made) = &self.making {
             match made.try_recv() {
                 Ok(Some(name)) => journal.add_spare(name),
-                // A full disk, say: the journal will meet it itself, and name it.
+                // For example, the disk is full. The journal will hit and report the error itself.
                 Ok(None) | Err(TryRecvError::Disconnected) => {}
                 Err(TryRecvError::Empty) => return,
             }
@@ -159,7 +158,7 @@ impl SpareMaker {
     }
 }
 
-/// How often segments kept for a peer are weighed against the free space while nothing is written.
+/// How often an idle journal checks the segments retained for peers against the free space.
 const TRIM_EVERY: Duration = Duration::from_millis(100);
 
 const BATCH_BYTES_MAX: usize = 4 << 20;

@@ -1,19 +1,18 @@
-//! The shell that binds a member to a real machine: the only owner of real
-//! disks, clocks, entropy and peer sockets.
+//! The runtime that runs a member on a real machine. It is the only owner of real disks, clocks,
+//! entropy and peer sockets.
 //!
-//! **Why a crate**: whatever is not here can run in the simulator.
+//! **Why a crate**: all code outside it can run in the simulator.
 //!
-//! **Threads**: `core` (all cells, applying, peer sockets; a current-thread
-//! runtime), `journal` (sleeps in fdatasync), and the store's own. Doors run
-//! where the binary puts them and reach the core through a [`Handle`].
+//! **Threads** (per cell): `core` (consensus, applying and peer sockets, on a current-thread
+//! runtime), `journal` (blocks in fdatasync), and the store's threads. API servers run on a runtime
+//! that the binary chooses, and reach the core through a [`Handle`].
 //!
 //! **Invariants**
 //! - Data directories are locked; two processes never share one.
-//! - A failed journal or store stops the node; nothing is retried on a disk
-//!   that failed.
-//! - Frames between peers carry checksums; a bad one ends the connection.
+//! - A journal or store failure stops the node. Failed disk operations are never retried.
+//! - Frames between peers carry checksums, and a mismatch closes the connection.
 //!
-//! **Must not know**: protobuf, HTTP, the doors.
+//! **Must not know**: protobuf, HTTP, the client APIs.
 
 mod backlog;
 mod bootstrap;

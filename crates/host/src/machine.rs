@@ -1,36 +1,34 @@
-//! The machine around the process, as the kernel tells it. What it does not tell is left
-//! out.
+//! Machine statistics from the kernel. Unavailable values are omitted.
 
 use std::path::Path;
 
-/// Time that tasks were held up for want of a resource, in all, seconds (the kernel's
-/// pressure stall information).
+/// The total time that tasks stalled on a resource (the kernel's pressure stall information).
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Pressure {
     /// `cpu`, `memory` or `io`.
     pub resource: &'static str,
-    /// `some` task waited, or `full`: all did.
+    /// `some` if at least one task stalled, `full` if all did.
     pub kind: &'static str,
-    /// How long.
+    /// The total stall time in seconds.
     pub seconds: f64,
 }
 
-/// See the file's header.
+/// A sample of the machine's resource usage.
 #[derive(Clone, Default, Debug)]
 pub struct Machine {
-    /// How long tasks waited for what.
+    /// Stall times by resource.
     pub pressures: Vec<Pressure>,
-    /// Bytes of memory: in all, and what could be had.
+    /// Total and available memory in bytes.
     pub memory: Option<(u64, u64)>,
-    /// Mean number of tasks that ran or wanted to, over a minute.
+    /// The one-minute load average.
     pub load: Option<f64>,
-    /// Bytes of the disk with the data: in all, and what is free.
+    /// Total and free bytes of the data disk.
     pub disk: Option<(u64, u64)>,
     /// Logical cores.
     pub cores: usize,
 }
 
-/// Reads it. A few small files: some tens of microseconds.
+/// Samples the machine. Reads a few small files, which takes tens of microseconds.
 pub fn read(data: &Path) -> Machine {
     let mut pressures = Vec::new();
     for resource in ["cpu", "memory", "io"] {
@@ -52,20 +50,22 @@ pub fn read(data: &Path) -> Machine {
     }
 }
 
-/// Bytes of the disk with these data: in all, and what is free.
+/// Returns the total and free bytes of the file system that contains `data`.
 pub fn disk(data: &Path) -> Option<(u64, u64)> {
     let disk = rustix::fs::statvfs(data).ok()?;
     Some((disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize))
 }
 
-/// Inodes of that disk: in all, and those that are free; `None` also if it has no such limit.
+/// Returns the total and free inodes of the file system that contains `data`, or `None` if they are
+/// unknown or unlimited.
 pub fn inodes(data: &Path) -> Option<(u64, u64)> {
     let disk = rustix::fs::statvfs(data).ok()?;
     (disk.f_files > 0).then_some((disk.f_files, disk.f_favail))
 }
 
-/// How many files and connections this process has open, and how many it may have. Since Linux 6.2 the
-/// folder's size says so; to look at each of ten thousand takes a hundredth of a core, once a second.
+/// Returns this process's number of open file descriptors and its limit. Since Linux 6.2, the
+/// directory's size gives the count. Listing 10,000 descriptors once a second would cost 1% of a
+/// core.
 pub fn files() -> Option<(u64, u64)> {
     let folder = Path::new("/proc/self/fd");
     let open = match folder.metadata().ok()?.len() {
@@ -77,7 +77,8 @@ pub fn files() -> Option<(u64, u64)> {
     Some((open, allowed.split_whitespace().nth(3)?.parse().unwrap_or(u64::MAX)))
 }
 
-/// A line such as `some avg10=0.00 avg60=0.00 avg300=0.00 total=1234`, in microseconds.
+/// Parses a line such as `some avg10=0.00 avg60=0.00 avg300=0.00 total=1234`, whose total is in
+/// microseconds.
 fn pressure(resource: &'static str, line: &str) -> Option<Pressure> {
     let (kind, rest) = line.split_once(' ')?;
     let kind = ["some", "full"].into_iter().find(|k| *k == kind)?;

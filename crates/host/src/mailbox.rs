@@ -1,23 +1,23 @@
-//! What other threads bring to the core's thread: one queue, one wake per drain.
+//! The core thread's input queue, with one wakeup per drain.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
-/// Bytes of clients' requests that may wait to be taken. While the core's thread stands still,
-/// further ones are refused.
+/// Maximum bytes of queued client requests. Further requests are refused while the core thread is
+/// stalled.
 const ASKED_BYTES_MAX: usize = 64 << 20;
 
 /// A queue with many writers and one reader that takes everything at once.
 pub(crate) struct Mailbox<T> {
     items: Mutex<Vec<T>>,
     woken: AtomicBool,
-    /// A task has pushed, and sees to it that the reader is woken.
+    /// Whether a task has pushed an item and will wake the reader.
     gathered: AtomicBool,
     notify: Notify,
-    /// How often everything was taken.
+    /// The number of drains.
     takes: AtomicU64,
-    /// Bytes of clients' requests since.
+    /// Bytes of client requests since the last drain.
     asked: AtomicUsize,
 }
 
@@ -33,7 +33,7 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// Whether a client's request of so many bytes may be pushed.
+    /// Reserves space for a client request of `bytes` bytes, and returns whether it fits.
     pub fn has_room(&self, bytes: usize) -> bool {
         let fits = self.asked.fetch_add(bytes, Ordering::Relaxed) + bytes <= ASKED_BYTES_MAX;
         if !fits {
@@ -42,7 +42,7 @@ impl<T> Mailbox<T> {
         fits
     }
 
-    /// Changes when what was pushed before is taken.
+    /// Returns a counter that changes on each drain.
     pub fn takes(&self) -> u64 {
         self.takes.load(Ordering::Acquire)
     }
@@ -52,10 +52,10 @@ impl<T> Mailbox<T> {
         self.wake();
     }
 
-    /// For tasks: the reader is woken when the other tasks that can run now have pushed theirs, too. It would
-    /// take a turn for each of them otherwise.
+    /// Pushes an item, and yields so that other runnable tasks can push theirs before the reader
+    /// wakes. Otherwise the reader would run a turn for each.
     pub async fn push_with_others(&self, item: T) {
-        /// Also if the task ends meanwhile.
+        /// Wakes the reader even if the task is cancelled.
         struct Wakes<'a>(&'a Notify);
         impl Drop for Wakes<'_> {
             fn drop(&mut self) {
@@ -80,7 +80,7 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// Moves everything into `into` (empty before).
+    /// Moves all items into `into`, which must be empty.
     pub fn take(&self, into: &mut Vec<T>) {
         self.woken.store(false, Ordering::Release);
         self.gathered.store(false, Ordering::Release);
@@ -89,7 +89,7 @@ impl<T> Mailbox<T> {
         self.takes.fetch_add(1, Ordering::Release);
     }
 
-    /// Until there may be something to take.
+    /// Waits until items may be available.
     pub async fn wait(&self) {
         self.notify.notified().await;
     }

@@ -1,4 +1,4 @@
-//! What the host counts. Names are given where it is shown.
+//! The host's metrics. They are named where they are exported.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -7,22 +7,22 @@ use std::time::{Duration, Instant};
 use synod_base::NodeId;
 use synod_metrics::{Counter, Gauge, Histogram};
 
-/// Since when something runs of which there is one at a time.
+/// Tracks the age of an operation of which only one runs at a time.
 #[derive(Default, Debug)]
 pub struct InFlight(Mutex<Option<Instant>>);
 
 impl InFlight {
-    /// It begins.
+    /// Marks the start of the operation.
     pub fn begin(&self) {
         self.set(Some(Instant::now()));
     }
 
-    /// It has ended.
+    /// Marks the end of the operation.
     pub fn end(&self) {
         self.set(None);
     }
 
-    /// How long it runs by now; zero if it does not.
+    /// Returns how long the operation has been running, or zero if none is.
     pub fn age(&self) -> Duration {
         let since = *self.0.lock().unwrap_or_else(|e| e.into_inner());
         since.map_or(Duration::ZERO, |at| at.elapsed())
@@ -33,20 +33,20 @@ impl InFlight {
     }
 }
 
-/// What is counted of one peer.
+/// Metrics for one peer.
 #[derive(Debug)]
 pub struct PeerMetrics {
-    /// Bytes sent to it.
+    /// Bytes sent to the peer.
     pub sent_bytes: Counter,
-    /// Bytes received from it.
+    /// Bytes received from the peer.
     pub received_bytes: Counter,
-    /// Messages to it that were dropped: its queue was full, or it was not connected.
+    /// Messages dropped because the peer's queue was full or it was disconnected.
     pub send_failures: Counter,
-    /// Round trips of probes on the connection to it.
+    /// Probe round-trip times.
     pub round_trip: Histogram,
-    /// Times that it was suspected to have failed.
+    /// The number of times that the failure detector suspected the peer.
     pub suspicions: Counter,
-    /// The ends of the connection to it, ours first, while there is one.
+    /// The local and remote address of the outbound connection, while it is open.
     pub ends: Mutex<Option<(SocketAddr, SocketAddr)>>,
 }
 
@@ -56,7 +56,7 @@ impl Default for PeerMetrics {
             sent_bytes: Counter::default(),
             received_bytes: Counter::default(),
             send_failures: Counter::default(),
-            // etcd's bounds.
+            // The same buckets as etcd.
             round_trip: Histogram::doubling(100, 14),
             suspicions: Counter::default(),
             ends: Mutex::default(),
@@ -64,17 +64,17 @@ impl Default for PeerMetrics {
     }
 }
 
-/// What the host counts.
+/// The host's metrics.
 #[derive(Debug)]
 pub struct Metrics {
-    /// Time of a journal write with its sync.
+    /// Duration of a journal write, including its sync.
     pub journal_sync: Histogram,
-    /// The journal write that is not done yet: a stalled disk completes none, so
-    /// the histogram does not show it.
+    /// The pending journal write. A stalled disk completes no writes, so the histogram does not
+    /// show the stall.
     pub journal_writing: InFlight,
     /// Bytes of records appended to the journal.
     pub journal_bytes: Counter,
-    /// Time of an atomic commit of applied entries to the store.
+    /// Duration of an atomic commit of applied entries to the store.
     pub apply: Histogram,
     /// Changes of leader seen.
     pub leader_changes: Counter,
@@ -86,7 +86,7 @@ pub struct Metrics {
     pub pending: Gauge,
     /// Turns of the core's loop.
     pub turns: Counter,
-    /// How late ticks come (the machine's starvation), microseconds in all.
+    /// Total tick delay in microseconds, a measure of CPU starvation.
     pub tick_late_us: Counter,
     /// Messages dropped because a peer's queue was full or it is not connected.
     pub peer_send_failures: Counter,
@@ -100,14 +100,14 @@ pub struct Metrics {
     pub store_runs: Gauge,
     /// Full buffers of the store that wait to be written.
     pub store_buffers: Gauge,
-    /// How long commits were held back for them, µs.
+    /// Total time that commits were throttled for flushing and merging, in microseconds.
     pub store_slowed_us: Counter,
     /// Linearizable reads that waited longer than a second for their barrier.
     pub slow_reads: Counter,
 }
 
 impl Metrics {
-    /// The peers that this member dials.
+    /// Returns the metrics of the peers that this member dials.
     pub fn peers(&self) -> MutexGuard<'_, BTreeMap<NodeId, Arc<PeerMetrics>>> {
         self.peers.lock().unwrap_or_else(|e| e.into_inner())
     }

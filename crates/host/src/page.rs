@@ -1,4 +1,4 @@
-//! What a member, its process and its machine show of themselves on the page of metrics.
+//! Exports member, process and machine metrics to the metrics page.
 
 use crate::Handle;
 use std::time::UNIX_EPOCH;
@@ -6,7 +6,7 @@ use synod_base::NodeId;
 use synod_consensus::Role;
 use synod_metrics::{Family, Page, counter, gauge};
 
-/// The families.
+/// The metric families.
 pub const METRICS: &[Family] = &[
     gauge("process_start_time_seconds", "Start of the process."),
     counter("process_cpu_seconds_total", "CPU time, user and system."),
@@ -65,7 +65,7 @@ pub const METRICS: &[Family] = &[
 ];
 
 impl Handle {
-    /// Writes all of them.
+    /// Writes all host metrics to `page`.
     pub fn show(&self, page: &mut Page) {
         page.describe(METRICS);
         self.show_process(page);
@@ -140,14 +140,14 @@ impl Handle {
         page.rows("synod_consensus_peer_lag_entries", lags);
     }
 
-    /// Whether peers are connected, and whether they are heard.
+    /// Writes the connection and failure detector metrics of each peer.
     fn show_peers(&self, page: &mut Page) {
         let (connected, hearings, published) =
             (self.connected(), self.hearings(), self.published());
         let peers = self.metrics().peers().clone();
         let mut family = |name: &str, value: &dyn Fn(&NodeId) -> f64| {
             let rows = peers.keys().map(|id| {
-                // A name may hold anything.
+                // Escape the name, which may contain any character.
                 let peer = published.members().get(id).map_or("", |m| &*m.name);
                 let peer = peer.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
                 (format!("peer=\"{:x}\",name=\"{peer}\"", id.0), value(id))
@@ -163,11 +163,10 @@ impl Handle {
     }
 }
 
-/// Seconds of processors and bytes of memory that the process has taken, from /proc; `None` where
-/// there is none.
+/// Returns the process's CPU seconds and resident bytes, or `None` if `/proc` is unavailable.
 fn process() -> Option<(f64, u64)> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // The name in parentheses may hold spaces: count from behind it.
+    // The command name in parentheses may contain spaces, so count fields after it.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let field = |number: usize| fields.get(number)?.parse::<u64>().ok();
     let seconds = (field(11)? + field(12)?) as f64 / rustix::param::clock_ticks_per_second() as f64;

@@ -1,5 +1,4 @@
-//! The door for peers: streams of messages, and the few questions of a member
-//! that starts.
+//! The peer server, which accepts message streams and the requests of starting members.
 
 use crate::bootstrap::{Config, StartError};
 use crate::cells::{KNOWS, Seats};
@@ -24,15 +23,15 @@ use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 
 const OPENING_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections that have not said yet what they want: in all, and of one address. The node needs its
-/// descriptors, and one machine must not keep the members of others out.
+/// Maximum connections that have not completed the handshake, in total and per address. This
+/// protects the node's file descriptors and stops one machine from locking out the others.
 const STRANGERS_MAX: usize = 128;
 const STRANGERS_OF_ONE: usize = 64;
-/// Between two looks whether a peer is still a member.
+/// The interval between checks that a peer is still a member.
 const LOOK_AGAIN: Duration = Duration::from_millis(1_000);
 
-/// Binds the peer addresses, for all cells. Listens from the start; answers "fresh" until there
-/// is a member behind it.
+/// Binds the peer addresses, which all cells share. Responds with `Fresh` until a member is
+/// running.
 pub(crate) async fn listen(config: &Config, seats: &Arc<Seats>) -> Result<(), StartError> {
     for address in &config.listen_peers {
         let listener = TcpListener::bind(address).await.map_err(|e| {
@@ -43,15 +42,15 @@ pub(crate) async fn listen(config: &Config, seats: &Arc<Seats>) -> Result<(), St
     Ok(())
 }
 
-/// Counts them, by address.
+/// Counts the connections that have not completed the handshake, by address.
 #[derive(Default)]
 struct Strangers(RefCell<BTreeMap<IpAddr, usize>>);
 
-/// One of them, until it is dropped.
+/// A guard for one such connection.
 struct Stranger(Rc<Strangers>, IpAddr);
 
 impl Strangers {
-    /// `None`: there are too many.
+    /// Registers a connection, or returns `None` if a limit is reached.
     fn enter(self: &Rc<Strangers>, from: IpAddr) -> Option<Stranger> {
         let mut all = self.0.borrow_mut();
         let own = all.get(&from).copied().unwrap_or(0);
@@ -173,9 +172,8 @@ async fn answer(mut stream: Stream, stranger: Stranger, seats: &Seats) -> io::Re
     }
 }
 
-/// Whether that member has no part in the cluster any more. Only a member that
-/// follows a leader can tell: one that was cut off may be the one that does not
-/// know yet, and the stranger its next leader.
+/// Returns whether `id` has been removed from the cluster. Only a member with a leader can tell: a
+/// partitioned member may have a stale membership, and the unknown peer may be its next leader.
 fn is_removed(handle: &Handle, id: NodeId) -> bool {
     let members = handle.published().members().clone();
     let known = members.is_empty()
@@ -184,12 +182,13 @@ fn is_removed(handle: &Handle, id: NodeId) -> bool {
     !known && handle.leader().is_some_and(|leader| leader != id)
 }
 
-/// A removed member must dial anew to be told, so its stream is ended.
+/// Waits until `id` is removed. Its stream is then closed, because it learns of the removal only by
+/// reconnecting.
 async fn until_removed(handle: &Handle, id: NodeId) {
     while !is_removed(handle, id) {
         tokio::time::sleep(LOOK_AGAIN).await;
     }
-    // Long enough for what told it to arrive by itself.
+    // Allow time for the removal to reach the peer normally.
     tokio::time::sleep(LOOK_AGAIN).await;
 }
 
@@ -212,7 +211,7 @@ fn info(handle: &Handle) -> Answer {
         client_urls: m.client_urls.clone(),
         learner: learners.contains(&m.id),
     });
-    // A member that joined and has no state yet knows no more than a fresh one.
+    // A member that has joined but has no state yet responds as a fresh one.
     let members: Vec<_> = members.collect();
     if members.is_empty() {
         return Answer::Fresh;
@@ -222,8 +221,8 @@ fn info(handle: &Handle) -> Answer {
     Answer::Info { cluster, id, protocol, members, knows: KNOWS }
 }
 
-/// Takes a member back that lost its disk: as a learner under its new id. The
-/// leader lets it take its former self's place once it is in sync.
+/// Readmits a member that lost its disk, as a learner under its new ID. The leader replaces the old
+/// ID once the learner is in sync.
 async fn rejoin(handle: &Handle, member: PeerInfo) -> Answer {
     let status = handle.status();
     let published = handle.published();
@@ -237,7 +236,7 @@ async fn rejoin(handle: &Handle, member: PeerInfo) -> Answer {
         return Answer::Refused { why: "no member has these peer URLs".into() };
     }
     handle.note_returning(&twins);
-    // Learners among them are earlier attempts to come back.
+    // Learners with these URLs are left over from earlier rejoin attempts.
     let stale = twins.into_iter().filter(|t| status.consensus.membership.learners.contains(t));
     let stale: std::collections::BTreeSet<NodeId> = stale.collect();
     let info = MemberInfo {

@@ -1,11 +1,11 @@
-//! Rebuilding a member whose data are damaged: they are set aside, and everything comes from
-//! the peers, under a new id (`docs/decisions/0004-lost-disk.md`).
+//! Rebuilds a member with corrupt data: sets the data aside and refetches everything from the peers
+//! under a new ID (`docs/decisions/0004-lost-disk.md`).
 //!
 //! **Invariants**
-//! - Whole data are never set aside, however often a member is started so.
-//! - A member that set its data aside knows that it was a member, also after a crash: a mark,
-//!   durable before anything is moved, stays until it is one again. So it never takes part
-//!   in making a new cluster, which would forget what the old one acknowledged.
+//! - Intact data is never set aside, however often the member starts with `--rebuild`.
+//! - A rebuilding member remembers that it was a member, even after a crash. A marker file is
+//!   durable before anything is moved, and remains until the member has rejoined. So it never
+//!   bootstraps a new cluster, which would lose acknowledged writes.
 
 use crate::bootstrap::{Config, StartError, fail};
 use crate::disk::{FileDisk, sync_dir, write_atomically};
@@ -16,11 +16,11 @@ use synod_mvcc::{Read, Space, State, StateLimits, Store, StoreError};
 use synod_store::{DiskOptions, DiskStore};
 use synod_wal::{Journal, JournalError, Options};
 
-/// Says that the data are set aside, and why, if they are not damaged.
+/// The marker file of a rebuild. Contains the reason, unless that is corruption.
 pub(crate) const MARK: &str = "REBUILDING";
 
-/// Why this member must get everything from its peers, if it must. Sets its data aside if that
-/// was asked for and they are damaged.
+/// Returns the reason if this member must rebuild from its peers. Sets the data aside if the marker
+/// exists, or if a rebuild was requested and the data is corrupt.
 pub(crate) fn begin(config: &Config) -> Result<Option<String>, StartError> {
     let dir = &config.data_dir;
     let mark = dir.join(MARK);
@@ -52,20 +52,20 @@ pub(crate) fn begin(config: &Config) -> Result<Option<String>, StartError> {
     Ok(Some(String::new()))
 }
 
-/// The member has a new id, durably.
+/// Removes the marker once the member's new ID is durable.
 pub(crate) fn end(dir: &Path) -> Result<(), StartError> {
     std::fs::remove_file(dir.join(MARK)).map_err(fail("cannot take the mark away"))?;
     sync_dir(dir).map_err(fail("cannot sync the data directory"))
 }
 
-/// What is damaged of a member's data, if anything is. Reads all of them. That something
-/// cannot be read for another reason (a disk that fails, another process) is an error.
+/// Reads all of a member's data and describes any corruption. Other read failures, such as I/O
+/// errors or a lock held by another process, are returned as errors.
 fn damage(config: &Config) -> Result<Option<String>, StartError> {
     let dir = &config.data_dir;
     let identity = match std::fs::read(dir.join("member.json")) {
         Ok(bytes) => bytes,
         Err(e) if e.kind() == ErrorKind::NotFound => {
-            // One that has nothing is new, or lost its disk: its peers know.
+            // A member without any data is new or has lost its disk. Its peers know which.
             let lost = has_journal(dir);
             return Ok(lost.then(|| "member.json is missing".into()));
         }
@@ -76,7 +76,7 @@ fn damage(config: &Config) -> Result<Option<String>, StartError> {
         Err(e) => return Ok(Some(format!("member.json: {e}"))),
     };
     if identity.format != LAYOUT {
-        // Another version's, which is no damage: the start says so.
+        // Another version's layout is not corruption. Startup reports it.
         return Ok(None);
     }
     if let Some(what) = identity.missing(dir) {
@@ -109,7 +109,7 @@ fn read_state(config: &Config) -> Result<(), StoreError> {
     State::open(store, StateLimits::default()).map(drop)
 }
 
-/// Moves what is there out of the way, losing nothing.
+/// Moves the existing data into a `damaged-N` directory.
 fn set_aside(dir: &Path) -> Result<(), StartError> {
     let names = ["journal", "state", "member.json"];
     let there = || names.iter().filter(|name| dir.join(name).exists());

@@ -1,8 +1,8 @@
-//! What the others know of a member's promises ([`Pledge`]), for one that may have forgotten some:
-//! an old copy of its data was put back, or its disk lost what it had said was written.
+//! Detects lost promises ([`Pledge`]) by comparing a member's state with what its peers have
+//! observed. Promises are lost when an old backup is restored or a disk loses acknowledged writes.
 //!
-//! A member asks all others before it takes part. One that did not answer then compares when it is
-//! dialled, before it takes any message.
+//! A member queries all peers at startup. A peer that did not respond makes the comparison when the
+//! member connects, before accepting any message.
 
 use crate::bootstrap::{Config, StartError, fail};
 use crate::disk::{sync_dir, write_atomically};
@@ -22,10 +22,11 @@ use synod_consensus::Pledge;
 use synod_store::DiskStore;
 use tokio::task::JoinSet;
 
-/// A peer that is down refuses at once. One that takes longer than that compares later.
+/// The startup query's timeout. A peer that is down refuses immediately, and a slower one compares
+/// later.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A pledge between members.
+/// The wire format of a pledge.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Told {
@@ -46,7 +47,7 @@ impl From<Told> for Pledge {
     }
 }
 
-/// In words, if a member that holds `own` has forgotten some of what is known of it.
+/// Describes the difference if `own` is behind the state that peers have observed.
 fn shortfall(own: &Pledge, known: &Pledge) -> Option<String> {
     own.falls_short_of(known).then(|| {
         format!(
@@ -57,7 +58,7 @@ fn shortfall(own: &Pledge, known: &Pledge) -> Option<String> {
     })
 }
 
-/// Asks the others whether this member has forgotten something; what, in words.
+/// Queries the peers and describes any promises that this member has lost.
 pub(crate) async fn forgotten(
     config: &Config,
     identity: &Identity,
@@ -84,29 +85,29 @@ pub(crate) async fn forgotten(
     None
 }
 
-/// What this member knows of another.
+/// Returns the state of `member` as observed locally.
 pub(crate) fn known_of(handle: &Handle, member: NodeId) -> Pledge {
     let status = handle.status();
     let found = status.pledges.iter().find(|(id, _)| *id == member);
     found.map_or_else(Pledge::default, |(_, pledge)| *pledge)
 }
 
-/// The lives of the others that have been compared.
+/// The verified incarnation of each peer.
 #[derive(Default)]
 pub(crate) struct Lives(Mutex<BTreeMap<NodeId, u64>>);
 
 impl Lives {
-    /// Whether this process of a member was compared.
+    /// Returns whether this incarnation of a member has been verified.
     pub fn know(&self, member: NodeId, life: u64) -> bool {
         let lives = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         lives.get(&member) == Some(&life)
     }
 
-    /// Whether a member that dials has forgotten something; `held`: what it had at the start of
-    /// this life. Later in that life it may be known to have promised more.
+    /// Describes any promises that a connecting member has lost. `held` is its state at startup, so
+    /// each incarnation is checked only once, before it makes further promises.
     pub fn compare(&self, handle: &Handle, from: NodeId, life: u64, held: Told) -> Option<String> {
         let mut lives = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // Older versions do not say.
+        // Older versions send no incarnation.
         if life == 0 || lives.get(&from) == Some(&life) {
             return None;
         }
@@ -118,7 +119,7 @@ impl Lives {
     }
 }
 
-/// From now on this member is one that has to get everything from its peers.
+/// Marks this member for a rebuild from its peers.
 pub(crate) fn give_up(dir: &Path, why: &str) -> Result<(), StartError> {
     write_atomically(&dir.join(MARK), why.as_bytes())
         .map_err(fail("cannot mark that the data are set aside"))?;

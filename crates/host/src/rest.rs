@@ -1,38 +1,38 @@
-//! Cells without anything to do rest: their protocol gets no ticks, and sends no heartbeats.
+//! Quiescence: an idle cell's protocol gets no ticks and sends no heartbeats.
 //!
-//! A leader proposes that when nothing has happened for a while. Its followers stop their cell's
-//! clock and agree; when all have, the leader stops its own. Time that stands still brings no
-//! time-out, so nobody misses the heartbeats. Whatever happens to one of them wakes it, and it wakes
-//! the others: a request, a message, a connection that ends, an echo that stays out.
+//! The leader proposes quiescence after an idle period. Each follower pauses its cell's clock and
+//! acknowledges, and then the leader pauses its own. Paused clocks cause no timeouts. Any activity
+//! wakes a member, which wakes the others: a request, a message, a closed connection or a missing
+//! probe echo.
 //!
-//! **Invariant**: a member whose clock goes on is never without a leader for a reason of this file:
-//! a leader rests only when all others do, and all others of the cell are connected to it.
+//! **Invariant**: quiescence never leaves an active member without a leader. The leader quiesces
+//! only when all other members are quiesced and connected to it.
 
 use bytes::{Buf, Bytes};
 use std::collections::BTreeSet;
 use std::io;
 use synod_base::NodeId;
 
-/// The number of no cell: frames about rest.
+/// The reserved cell number of quiescence frames.
 pub(crate) const REST_CELL: u32 = u32::MAX - 2;
-/// So long nothing has happened at a follower that agrees, and at a leader that proposes, ms.
+/// The idle time before a follower agrees to quiesce, and before a leader proposes it.
 const QUIET_MS: u64 = 500;
 const PROPOSE_MS: u64 = 1_000;
-/// Between two proposals, ms.
+/// The interval between quiescence proposals.
 const AGAIN_MS: u64 = 500;
 
-/// What members say to each other about it.
+/// The type of a quiescence signal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Word {
-    /// A leader: let us rest.
+    /// The leader proposes quiescence.
     Rest,
-    /// A follower: my clock stands.
+    /// A follower confirms that it has paused its clock.
     Rests,
-    /// There is something to do.
+    /// The sender has resumed activity.
     Wake,
 }
 
-/// A word, and where its sender stands.
+/// A quiescence signal, with the sender's term and last index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Signal {
     pub word: Word,
@@ -59,10 +59,10 @@ impl Signal {
     }
 }
 
-/// Where a member stands.
+/// The parts of a member's status that determine whether it can quiesce.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stand {
-    /// Nothing is under way, and a leader is known.
+    /// Whether the cell is idle and has a leader.
     pub at_rest: bool,
     pub leader: Option<NodeId>,
     pub leads: bool,
@@ -70,15 +70,15 @@ pub(crate) struct Stand {
     pub last: u64,
 }
 
-/// One member's rest. Times in ms of a clock that never stands.
+/// One member's quiescence state. Times are in milliseconds of a clock that never pauses.
 #[derive(Default, Debug)]
 pub(crate) struct Rest {
-    /// When something happened last.
+    /// The time of the last activity.
     busy: u64,
-    /// Where it stood then.
+    /// The term and last index at that time.
     seen: (u64, u64),
     since: Option<u64>,
-    /// For how long it has rested before.
+    /// The total duration of earlier quiescent periods.
     rested: u64,
     proposed: u64,
     agreed: BTreeSet<NodeId>,
@@ -89,12 +89,12 @@ impl Rest {
         self.since.is_some()
     }
 
-    /// For how long the cell's clock has stood in all.
+    /// Returns the total time for which the cell's clock has been paused.
     pub fn stood(&self, now: u64) -> u64 {
         self.rested + self.since.map_or(0, |since| now.saturating_sub(since))
     }
 
-    /// Something happens. True if that ends a rest.
+    /// Records activity and returns whether it ended quiescence.
     pub fn disturb(&mut self, now: u64) -> bool {
         self.busy = now;
         self.agreed.clear();
@@ -111,7 +111,7 @@ impl Rest {
         now.saturating_sub(self.busy)
     }
 
-    /// A look while it is awake: whether it is time to propose a rest to all others.
+    /// Returns whether it is time to propose quiescence to the peers. Polled while active.
     pub fn look(&mut self, now: u64, stand: &Stand) -> bool {
         let due = self.quiet_ms(now, stand) >= PROPOSE_MS && stand.leads;
         let proposes = due && now.saturating_sub(self.proposed) >= AGAIN_MS;
@@ -122,12 +122,13 @@ impl Rest {
         proposes
     }
 
-    /// There is nobody else to ask.
+    /// Quiesces immediately, for a cell without peers.
     pub fn begin(&mut self, now: u64) {
         self.since.get_or_insert(now);
     }
 
-    /// Another member said something; `others`: all but this one. What to answer it.
+    /// Handles a peer's signal and returns the response, if any. `others` are all members except
+    /// this one.
     pub fn told(
         &mut self,
         now: u64,

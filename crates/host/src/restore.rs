@@ -1,4 +1,4 @@
-//! A data directory made from a snapshot.
+//! Restores a data directory from a snapshot.
 
 use crate::bootstrap::StartError;
 use crate::cells::token_of;
@@ -18,16 +18,17 @@ const CELLS_UNFINISHED: &str = "cells.restoring";
 /// A file that proves that the state in its directory was written by a restore that has not finished.
 const RESTORING: &str = "restoring";
 
-/// Whether a restore into this directory was not finished: its last step is to write whose it is.
+/// Returns whether the directory holds an unfinished restore. Writing `member.json` is the last
+/// step.
 pub(crate) fn is_half_restored(dir: &Path) -> bool {
     dir.join("state").exists() && !dir.join("member.json").exists() && !has_journal(dir)
 }
 
-/// A data directory being filled.
+/// A data directory being restored.
 pub struct RestoreTarget {
     dir: PathBuf,
     store: DiskStore,
-    /// Whether pairs still go to the staging area, where nobody can read them.
+    /// Whether writes still go to the staging area, which cannot be read.
     is_staging: bool,
     name: String,
     initial_cluster: Vec<(String, String)>,
@@ -41,7 +42,7 @@ fn fail<E: std::fmt::Display>(what: &str) -> impl FnOnce(E) -> StartError {
 }
 
 impl RestoreTarget {
-    /// Begins a data directory for the member `name` of a new cluster.
+    /// Starts restoring a data directory for the member `name` of a new cluster.
     pub fn create(
         dir: &Path,
         name: &str,
@@ -83,12 +84,12 @@ impl RestoreTarget {
         Ok(RestoreTarget { dir, store, is_staging: true, name, initial_cluster, token, protocol })
     }
 
-    /// A folder for files that are needed meanwhile. If this restore is killed, the next one empties it.
+    /// Returns a directory for temporary files. If this restore is killed, the next one empties it.
     pub fn scratch(&self) -> PathBuf {
         self.dir.join("state")
     }
 
-    /// Adds what a snapshot holds, piece by piece.
+    /// Adds a batch of the snapshot's key-value pairs.
     pub fn put(&mut self, pairs: Vec<(Space, Bytes, Bytes)>) -> Result<(), StartError> {
         if self.is_staging {
             return self.store.stage_put(pairs).map_err(fail("cannot fill the state"));
@@ -97,7 +98,7 @@ impl RestoreTarget {
         self.change(|_| Ok(Batch { ops }))
     }
 
-    /// Changes what it holds so far.
+    /// Applies the batch that `change` computes from the data restored so far.
     pub fn change(
         &mut self,
         change: impl FnOnce(&DiskView) -> Result<Batch, StoreError>,
@@ -114,19 +115,19 @@ impl RestoreTarget {
         }
     }
 
-    /// It makes a cluster only with those who have the same mark.
+    /// Adds `mark` to the cluster token, so that only members with the same mark form a cluster.
     pub fn tell_apart(&mut self, mark: u64) {
         self.token = format!("{}-{mark:016x}", self.token);
     }
 
-    /// Completes it, with all other cells empty. See [`Self::finish_with_cells`].
+    /// Completes the restore, leaving all other cells empty. See [`Self::finish_with_cells`].
     pub fn finish(self, bump: i64) -> Result<(i64, Vec<(String, Bytes)>), StartError> {
         self.finish_with_cells(bump, &[], |_, _| Ok(()))
     }
 
-    /// Completes it, and creates the cells that the snapshot lists. `fill` is called with the name and the
-    /// target of each cell in `saved`. Returns the revision that the new cluster begins with, and the names
-    /// and prefixes of the cells that start empty.
+    /// Completes the restore and creates the cells that the snapshot lists. Calls `fill` with the
+    /// name and target of each cell in `saved`. Returns the new cluster's initial revision, and the
+    /// names and prefixes of the cells that start empty.
     pub fn finish_with_cells(
         mut self,
         bump: i64,
@@ -177,7 +178,7 @@ impl RestoreTarget {
                 .and_then(|()| sync_dir(&self.dir))
                 .map_err(fail("cannot complete the cells"))?;
         }
-        // Last: without it the directory does not count as a node's.
+        // Write this last, because it marks the directory as a node's.
         let json = serde_json::to_vec_pretty(&identity).map_err(fail("member.json"))?;
         write_atomically(&self.dir.join("member.json"), &json)
             .map_err(fail("cannot write member.json"))?;
@@ -187,7 +188,8 @@ impl RestoreTarget {
     }
 }
 
-/// Enters the cells in the directory of a rebased state, under their old numbers and with new founders.
+/// Adds the cells to the cell directory of a rebased state, with their old numbers and new initial
+/// members.
 fn relist<'a>(
     state: &mut State<DiskStore>,
     cells: impl Iterator<Item = &'a CellInfo>,

@@ -1,50 +1,50 @@
-//! How many segments of a TCP connection were sent, and sent again since they were lost: the kernel
-//! tells each process about its sockets (`sock_diag(7)`).
+//! Reads a TCP connection's segment and retransmission counts from the kernel (`sock_diag(7)`).
 
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
 };
 use std::net::{IpAddr, SocketAddr};
 
-/// Segments of one connection so far.
+/// Cumulative statistics of one TCP connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Segments {
-    /// All that were sent.
+    /// Segments sent.
     pub sent: u32,
-    /// Those among them that were lost before.
+    /// Segments retransmitted.
     pub again: u32,
-    /// The round trip between the two machines, µs, whatever the processes do.
+    /// The kernel's round-trip time in microseconds, independent of process scheduling.
     pub trip_us: u32,
 }
 
-/// `SOCK_DIAG_BY_FAMILY`, and the flag of a request.
+/// `SOCK_DIAG_BY_FAMILY` and `NLM_F_REQUEST`.
 const ASK: u16 = 20;
 const REQUEST: u16 = 1;
 const TCP: u8 = 6;
 /// `INET_DIAG_INFO`: the attribute with the kernel's `struct tcp_info`.
 const INFO: u16 = 2;
-/// Lengths of `struct nlmsghdr` and `struct inet_diag_msg`, which stand before the attributes.
+/// Sizes of `struct nlmsghdr` and `struct inet_diag_msg`, which precede the attributes.
 const HEADER: usize = 16;
 const MESSAGE: usize = 72;
-/// Where `struct tcp_info` has `tcpi_rtt`, `tcpi_total_retrans` and `tcpi_segs_out`.
+/// Offsets of `tcpi_rtt`, `tcpi_total_retrans` and `tcpi_segs_out` in `struct tcp_info`.
 const TRIP_AT: usize = 68;
 const AGAIN_AT: usize = 100;
 const SENT_AT: usize = 136;
 
-/// Those of the connection between these two ends; `None`: there is none, or the kernel does not tell.
+/// Returns the statistics of the connection between two addresses, or `None` if it does not exist
+/// or the kernel does not report them.
 pub fn segments(own: SocketAddr, peer: SocketAddr) -> Option<Segments> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let family = AddressFamily::NETLINK;
     let socket = socket_with(family, SocketType::DGRAM, flags, Some(netlink::SOCK_DIAG)).ok()?;
     send(&socket, &request(own, peer), SendFlags::empty()).ok()?;
     let mut answer = [0; 2_048];
-    // The kernel has answered when the request is sent.
+    // The response is ready as soon as `send` returns.
     let (length, _) = recv(&socket, &mut answer[..], RecvFlags::empty()).ok()?;
     read(answer.get(..length)?)
 }
 
 fn request(own: SocketAddr, peer: SocketAddr) -> Vec<u8> {
-    // Which family a socket is of, and its addresses in sixteen bytes each.
+    // Each address takes 16 bytes, regardless of its family.
     let bytes = |ip: IpAddr| match ip {
         IpAddr::V4(ip) => {
             let mut all = [0; 16];
@@ -61,7 +61,7 @@ fn request(own: SocketAddr, peer: SocketAddr) -> Vec<u8> {
     body.extend(peer.port().to_be_bytes());
     body.extend(bytes(own.ip()));
     body.extend(bytes(peer.ip()));
-    // On any interface, whatever its cookie.
+    // Match any interface and any cookie.
     body.extend(0_u32.to_ne_bytes());
     body.extend([0xff; 8]);
     let mut message = ((HEADER + body.len()) as u32).to_ne_bytes().to_vec();
@@ -90,7 +90,7 @@ fn read(answer: &[u8]) -> Option<Segments> {
                 trip_us: word(TRIP_AT)?,
             });
         }
-        // Attributes begin at multiples of four; one has at least its own head.
+        // Attributes are 4-byte aligned and at least as long as their header.
         at += length.max(4).next_multiple_of(4);
     }
 }

@@ -1,6 +1,6 @@
-//! Connections to peers. Each member dials every other and sends on what it
-//! dialled; what it accepted, it reads. Losing messages is allowed, so a full
-//! queue drops and a broken connection forgets.
+//! Peer connections. Each member dials every other member, sends on outbound connections and reads
+//! from inbound ones. Message loss is allowed, so a full queue or a broken connection drops
+//! messages.
 
 use crate::core_loop::ToCore;
 use crate::detour::{DETOUR_CELL, Passed, Way, Ways};
@@ -26,29 +26,28 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-/// Most bytes queued for one peer; beyond it messages are dropped.
+/// Maximum bytes queued for one peer. Further messages are dropped.
 const QUEUE_BYTES_MAX: usize = 32 << 20;
-/// Bytes of a peer's that may wait for the core's thread before no more are read.
+/// Maximum bytes from one peer waiting for the core thread. Reading then pauses.
 const UNTAKEN_BYTES_MAX: usize = 64 << 20;
 const TAKEN_AGAIN: Duration = Duration::from_millis(2);
 const DIAL_TIMEOUT: Duration = Duration::from_millis(1_000);
 const DIAL_PAUSE_MIN: Duration = Duration::from_millis(20);
 const DIAL_PAUSE_MAX: Duration = Duration::from_millis(500);
-/// Unacknowledged data older than this breaks a connection, so that after a
-/// silent partition a new one is dialled instead of waiting for TCP's backoff.
+/// The TCP user timeout. After a silent partition, it triggers a reconnect instead of waiting for
+/// TCP's backoff.
 const UNACKED_MAX: Duration = Duration::from_millis(2_000);
 
-/// Between two probes of a peer: their echoes are its heartbeats, and tell the time of
-/// the round trip.
+/// The probe interval. Echoes serve as the peer's heartbeats and measure the round-trip time.
 const PROBE_EVERY: Duration = Duration::from_millis(250);
-/// The same while the cell rests.
+/// The probe interval while the cell is quiesced.
 const PROBE_RARELY: Duration = Duration::from_millis(2_000);
-/// A busy machine must not wake all that rest: only an echo that stays out for so long does.
+/// The echo timeout that wakes a quiesced cell. It is long so that a busy machine does not wake
+/// every cell.
 const DEAD_AT_REST_MS: u64 = 1_000;
-/// What is taken for the time between echoes before there was one: a peer may have yet
-/// to start.
+/// The assumed echo interval before the first echo, since the peer may still be starting.
 const FIRST_ECHO_MS: u64 = 1_000;
-/// The number of no cell: its frames are probes, and answered with one byte.
+/// The reserved cell number of probe frames, which are answered with one byte.
 const PROBE_CELL: u32 = u32::MAX;
 
 struct Link {
@@ -57,44 +56,43 @@ struct Link {
     task: JoinHandle<()>,
 }
 
-/// What the machine of a peer does whose process does not answer.
+/// The behaviour of a reachable machine on which the peer does not respond.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Silence {
-    /// It says that nobody listens there.
+    /// The connection is refused.
     Refuses,
-    /// It takes connections: the process is there, and does nothing.
+    /// The connection is accepted, but the process is unresponsive.
     Accepts,
     /// Another member listens there, perhaps of another cluster.
     Another,
 }
 
 struct Queue {
-    /// Where the peer is dialled; never empty.
+    /// The peer's URLs. Never empty.
     urls: RefCell<Vec<String>>,
     bytes: RefCell<Vec<u8>>,
     connected: Cell<bool>,
-    /// What came of dialling it last, if the process did not answer.
+    /// The result of the last dial, if the peer did not respond.
     silence: Cell<Option<Silence>>,
-    /// When the peer first and last said that we were removed, and nothing else
-    /// since.
+    /// The first and last time of the peer's consecutive reports that this member was removed.
     removed: Cell<Option<(Instant, Instant)>>,
-    /// Whether it knows messages that are to be passed on.
+    /// Whether the peer supports relayed messages.
     passes: Cell<bool>,
     ways: Cell<Ways>,
-    /// What the peer says that this member has forgotten.
+    /// The peer's report that this member has lost promises.
     forgotten: RefCell<Option<String>>,
     notify: Notify,
 }
 
-/// How long a majority of the peers must go on saying that we were removed: one
-/// that is only behind catches up within it.
+/// How long a majority of peers must keep reporting this member's removal. A peer that merely lags
+/// catches up within this time.
 const REMOVED_FOR: Duration = Duration::from_secs(2);
 
-/// Whose echoes come, and how regularly.
+/// The failure detector, fed by probe echoes.
 struct Echoes {
     listener: RefCell<Listener>,
     begun: Instant,
-    /// The cell rests.
+    /// Whether the cell is quiesced.
     rests: Cell<bool>,
 }
 
@@ -112,18 +110,18 @@ impl Echoes {
 pub(crate) struct Links {
     cluster: u64,
     id: NodeId,
-    /// Where this member is found, as far as it knows.
+    /// This member's advertised URLs, if known.
     own_urls: Rc<RefCell<Vec<String>>>,
     links: BTreeMap<NodeId, Link>,
     metrics: Arc<Metrics>,
     echoes: Rc<Echoes>,
     tls: Option<Arc<Tls>>,
-    /// This life, and what was held of the promises when it began.
+    /// This process's incarnation and its pledge at startup.
     began: (u64, Told),
 }
 
 impl Links {
-    /// No links yet; [`Links::look`] will be called so often.
+    /// Creates an empty set of links. [`Links::look`] must be called every `look_every`.
     pub fn new(
         cluster: u64,
         id: NodeId,
@@ -139,7 +137,7 @@ impl Links {
         Links { cluster, id, own_urls, links, metrics, echoes: Rc::new(echoes), tls, began }
     }
 
-    /// Who is suspected since the last look, and who is not any more.
+    /// Polls the failure detector and returns events for newly suspected and recovered peers.
     pub fn look(&self) -> Vec<CellEvent> {
         let verdicts = self.echoes.listener.borrow_mut().look(self.echoes.now_ms());
         let event = |verdict| match verdict {
@@ -162,15 +160,16 @@ impl Links {
         verdicts.into_iter().map(event).collect()
     }
 
-    /// What is thought of each peer.
+    /// Returns the failure detector's view of each peer.
     pub fn hearings(&self) -> BTreeMap<NodeId, Hearing> {
         let now = self.echoes.now_ms();
         let all = self.echoes.listener.borrow().hearings(now);
         all.into_iter().map(|(peer, hearing)| (NodeId(peer), hearing)).collect()
     }
 
-    /// Makes the links fit this address book. A connection that works stays, and new addresses are for the next one:
-    /// what is under way would be lost, the answer to whoever changed them too.
+    /// Updates the links to match the address book. A working connection is kept, and new addresses
+    /// apply to the next one. Closing it would lose in-flight messages, including the response to
+    /// the address change.
     pub fn update(&mut self, book: &BTreeMap<NodeId, Vec<String>>) {
         if let Some(urls) = book.get(&self.id) {
             self.own_urls.borrow_mut().clone_from(urls);
@@ -223,18 +222,19 @@ impl Links {
         self.echoes.listener.borrow_mut().retain(|id| self.links.contains_key(&NodeId(id)));
     }
 
-    /// The peers that take messages now.
+    /// Returns the peers with an open outbound connection.
     pub fn connected(&self) -> BTreeSet<NodeId> {
         self.links.iter().filter(|(_, l)| l.queue.connected.get()).map(|(id, _)| *id).collect()
     }
 
-    /// The peers whose machines answered when they were dialled last, and whose processes did not.
+    /// Returns the peers whose machine was reachable at the last dial but whose process did not
+    /// respond.
     pub fn silent(&self) -> BTreeMap<NodeId, Silence> {
         self.links.iter().filter_map(|(id, l)| Some((*id, l.queue.silence.get()?))).collect()
     }
 
-    /// Whether a majority of the peers refuses us, and has for a while, because
-    /// we were removed. Silence does not count.
+    /// Returns whether a majority of peers has persistently reported this member as removed.
+    /// Unresponsive peers do not count.
     pub fn is_removed(&self) -> bool {
         let says = |link: &&Link| {
             link.queue.removed.get().is_some_and(|(first, last)| last - first > REMOVED_FOR)
@@ -242,42 +242,43 @@ impl Links {
         self.links.values().filter(says).count() > self.links.len() / 2
     }
 
-    /// What this member has forgotten of its promises, as a peer says.
+    /// Returns a peer's report that this member has lost promises, if any.
     pub fn forgotten(&self) -> Option<String> {
         self.links.values().find_map(|link| link.queue.forgotten.borrow().clone())
     }
 
-    /// Whether all of these hear this member, and know what a rest is.
+    /// Returns whether all `peers` are directly reachable and support quiescence.
     pub fn all_hear(&self, peers: &BTreeSet<NodeId>) -> bool {
         let now = self.echoes.now_ms();
         peers.iter().all(|id| self.links.get(id).is_some_and(|link| link.queue.carries(now)))
     }
 
-    /// Says something about rest.
+    /// Sends a quiescence signal.
     pub fn say(&self, to: NodeId, said: &Signal) {
         if let Some(link) = self.links.get(&to).filter(|link| link.queue.passes.get()) {
             link.queue.put(REST_CELL, |out| said.encode(out));
         }
     }
 
-    /// While the cell rests its peers are probed less often.
+    /// Sets whether the cell is quiesced, which lowers the probe rate.
     pub fn rest(&self, rests: bool) {
         self.echoes.rests.set(rests);
     }
 
-    /// Whether a peer was heard by way of another one a moment ago.
+    /// Returns whether a relayed message from `peer` arrived recently.
     pub fn hears_by_others(&self, peer: NodeId) -> bool {
         let now = self.echoes.now_ms();
         self.links.get(&peer).is_some_and(|link| link.queue.ways.get().is_heard_by(now).is_some())
     }
 
-    /// A message of that peer came by way of another one. Whether that is new; `None`: it is no peer.
+    /// Records a relayed message from `peer`. Returns whether relaying has just begun, or `None`
+    /// for an unknown peer.
     pub fn heard_by(&self, peer: NodeId, by: NodeId) -> Option<bool> {
         let now = self.echoes.now_ms();
         self.links.get(&peer).map(|link| link.queue.note(|ways| ways.heard(by, now)))
     }
 
-    /// Whether all of these seem to live, though they are asked rarely.
+    /// Returns whether all `peers` appear alive, using the timeout for quiesced cells.
     pub fn all_live(&self, peers: &BTreeSet<NodeId>) -> bool {
         let now = self.echoes.now_ms();
         let lives = |queue: &Queue| {
@@ -286,7 +287,7 @@ impl Links {
         peers.iter().all(|id| self.links.get(id).is_some_and(|link| lives(&link.queue)))
     }
 
-    /// Passes on what another member sends to a peer that it does not reach.
+    /// Relays another member's message to its destination.
     pub fn pass_on(&self, passed: &Passed) {
         let now = self.echoes.now_ms();
         if let Some(link) = self.links.get(&passed.to).filter(|link| link.queue.carries(now)) {
@@ -294,11 +295,12 @@ impl Links {
         }
     }
 
-    /// Sends a message by way of others if the peer does not hear this member.
+    /// Sends a message through other members if the direct link has failed. Returns whether it was
+    /// sent.
     fn send_around(&self, to: NodeId, link: &Link, message: &PeerMessage) -> bool {
         let (now, queue) = (self.echoes.now_ms(), &link.queue);
         let mut ways = queue.ways.get();
-        // Nobody listens there: no way leads to it.
+        // The peer is not listening, so relaying cannot help.
         let down = queue.silence.get() == Some(Silence::Refuses);
         if down || !ways.may_be_around(now, queue.connected.get()) {
             return false;
@@ -324,7 +326,7 @@ impl Links {
         sent
     }
 
-    /// Queues a message; it leaves when the present turn ends.
+    /// Queues a message, which is sent when the current turn ends.
     pub fn send(&self, to: NodeId, cell: u32, message: &PeerMessage) {
         let Some(link) = self.links.get(&to) else {
             self.metrics.peer_send_failures.inc();
@@ -341,13 +343,13 @@ impl Links {
 }
 
 impl Queue {
-    /// The peer's addresses take turns.
+    /// Returns the peer's URLs in round-robin order.
     fn url(&self, turn: usize) -> Option<String> {
         let urls = self.urls.borrow();
         urls.get(turn.checked_rem(urls.len())?).cloned()
     }
 
-    /// Puts a frame behind the others; `false`: it is lost.
+    /// Queues a frame. Returns `false` if it was dropped.
     fn put(&self, cell: u32, fill: impl FnOnce(&mut Vec<u8>)) -> bool {
         let mut bytes = self.bytes.borrow_mut();
         if !self.connected.get() || bytes.len() > QUEUE_BYTES_MAX {
@@ -361,7 +363,7 @@ impl Queue {
         true
     }
 
-    /// Whether the peer hears this member, and passes messages on.
+    /// Returns whether the peer is directly reachable and supports relaying.
     fn carries(&self, now: u64) -> bool {
         self.passes.get() && !self.ways.get().is_deaf(now, self.connected.get())
     }
@@ -374,7 +376,7 @@ impl Queue {
     }
 }
 
-/// What a connection to a peer works with.
+/// The context of an outbound connection.
 struct Line {
     peer: u64,
     queue: Rc<Queue>,
@@ -430,19 +432,19 @@ async fn keep_dialling(opening: impl Fn() -> Opening, line: Line) {
     }
 }
 
-/// What came of dialling a peer whose machine answered.
+/// The result of dialling a peer whose machine is reachable.
 enum Dialled {
-    /// Whether it passes messages on.
+    /// Connected. The flag is set if the peer supports relaying.
     Open(Stream, bool),
     Removed,
     Forgotten(String),
-    /// It is not the member that was meant, and says so.
+    /// A different member listens at this address.
     Another(String),
-    /// The process did not say anything.
+    /// The handshake timed out.
     Silent,
 }
 
-/// Opens a connection to a peer URL and says what it is for.
+/// Connects to a peer URL and performs the handshake.
 async fn dial(url: &str, opening: &Opening, tls: Option<&Tls>) -> io::Result<Dialled> {
     let late = |_| io::Error::from(io::ErrorKind::TimedOut);
     let stream = timeout(DIAL_TIMEOUT, TcpStream::connect(address(url))).await.map_err(late)??;
@@ -480,7 +482,7 @@ async fn ask_on(
     Ok((stream, answer))
 }
 
-/// Asks a peer one thing.
+/// Sends one request to a peer on a new connection and returns the response.
 pub(crate) async fn ask(
     url: &str,
     opening: &Opening,
@@ -497,9 +499,8 @@ pub(crate) fn tune(stream: &TcpStream) -> io::Result<()> {
     socket2::SockRef::from(stream).set_tcp_user_timeout(Some(UNACKED_MAX))
 }
 
-/// Sends what is queued, one write for all that gathered, until it breaks. Four
-/// times a second a probe goes with it, whose echo says that the peer lives; the
-/// other side writes nothing else on this connection.
+/// Writes queued frames in batches until the connection fails. Sends a liveness probe four times a
+/// second. The peer writes only echoes on this connection.
 async fn pump(mut stream: Stream, line: &Line) -> io::Error {
     let Line { queue, metrics, .. } = line;
     let mut sending = Vec::new();
@@ -510,7 +511,7 @@ async fn pump(mut stream: Stream, line: &Line) -> io::Error {
     let mut rare = false;
     loop {
         if rare && !line.echoes.rests.get() {
-            // The first word after a rest: who does not hear it is to be known soon.
+            // Probe immediately after quiescence ends, to detect unreachable peers quickly.
             rare = false;
             probes.reset_immediately();
         }
@@ -583,12 +584,12 @@ async fn read_frames(
 ) -> io::Result<()> {
     let mut buffer = BytesMut::with_capacity(64 << 10);
     let mut batch = Vec::new();
-    // Bytes since the core's thread last took what was here.
+    // Bytes received since the core thread last drained the mailbox.
     let (mut waiting, mut takes) = (0, mailbox.takes());
-    // Not there before this member dials that one too.
+    // The peer's metrics exist only once this member also dials it.
     let mut peer = None;
     loop {
-        // A core that stands still must not gather all that its peers send.
+        // Apply backpressure so that a stalled core does not accumulate unbounded input.
         while waiting > UNTAKEN_BYTES_MAX && mailbox.takes() == takes {
             sleep(TAKEN_AGAIN).await;
         }
@@ -609,7 +610,7 @@ async fn read_frames(
         }
         while let Some((cell, payload)) = take_frame(&mut buffer)? {
             if cell == PROBE_CELL {
-                // Never blocks: a peer has one probe on its way at most.
+                // Never blocks, because a peer has at most one probe in flight.
                 stream.write_all(&[0]).await?;
                 stream.flush().await?;
                 continue;

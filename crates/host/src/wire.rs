@@ -1,9 +1,8 @@
-//! What stands on a peer connection. It opens with a magic and one JSON frame
-//! that says what it is for; a stream then carries binary frames of
-//! [`synod_cell::PeerMessage`]s, one way.
+//! The peer wire protocol. A connection starts with a magic string and a JSON handshake that states
+//! its purpose. A stream then carries binary frames of [`synod_cell::PeerMessage`]s in one
+//! direction.
 //!
-//! Frame: length of the payload (u32), CRC-32C of cell and payload (u32), cell
-//! (u32), payload.
+//! Frame: length of the payload (u32), CRC-32C of cell and payload (u32), cell (u32), payload.
 
 use crate::recall::Told;
 use bytes::{Buf, Bytes, BytesMut};
@@ -16,10 +15,10 @@ pub(crate) const MAGIC: &[u8; 8] = b"SYNODP1\n";
 pub(crate) const FRAME_HEAD: usize = 12;
 /// Largest frame accepted from a peer.
 pub(crate) const FRAME_MAX: usize = 64 << 20;
-/// Largest opening or answer.
+/// Maximum size of a handshake request or response.
 const OPENING_MAX: usize = 1 << 20;
 
-/// A member as peers tell of it.
+/// A member's description, as exchanged between peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PeerInfo {
     pub id: u64,
@@ -30,53 +29,53 @@ pub(crate) struct PeerInfo {
     pub learner: bool,
 }
 
-/// What a connection is for.
+/// The handshake request, which states the connection's purpose.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub(crate) enum Opening {
-    /// Frames will follow. `urls` are the caller's own, for one that does not know it.
+    /// Opens a message stream. `urls` are the caller's, in case the receiver does not know them.
     Stream {
         cluster: u64,
         from: u64,
         to: u64,
         #[serde(default)]
         urls: Vec<String>,
-        /// The caller's process, and what it held of its promises when that began; 0: not told.
+        /// The caller's incarnation, or 0 if not sent. `held` is its pledge at startup.
         #[serde(default)]
         life: u64,
         #[serde(default)]
         held: Told,
     },
-    /// What has this member promised, as far as you know?
+    /// Requests the pledge that the receiver has observed for `member`.
     Recall { cluster: u64, member: u64 },
-    /// Who are you, in this cell? 0 is the first.
+    /// Requests the receiver's view of a cell. 0 selects the first cell.
     Info {
         #[serde(default)]
         cell: u32,
     },
-    /// A member came back without its disk: let it take part under a new id.
+    /// Requests readmission under a new ID for a member that lost its disk.
     Rejoin { cluster: u64, member: PeerInfo },
 }
 
-/// The answer to an opening.
+/// The handshake response.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub(crate) enum Answer {
-    /// Go on (a stream), or: you are in (a rejoin).
+    /// Accepts a stream or a rejoin.
     Welcome {
-        /// It knows messages that are to be passed on (`detour.rs`).
+        /// Whether the responder supports relayed messages (`detour.rs`).
         #[serde(default)]
         passes: bool,
     },
-    /// No.
+    /// Refuses the request.
     Refused { why: String },
-    /// No: you were removed from the cluster.
+    /// Refuses a caller that was removed from the cluster.
     Removed,
-    /// No: you have forgotten some of what you promised. Only for those who said what they hold.
+    /// Refuses a caller that has lost promises. Sent only to callers that reported their pledge.
     Forgotten { what: String },
-    /// So much is known of that member's promises.
+    /// The observed pledge, in response to `Recall`.
     Recalled { known: Told },
-    /// This process has not made or found its cluster yet.
+    /// This process has not created or joined its cluster yet.
     Fresh,
     /// The cluster as this member knows it.
     Info {
@@ -112,8 +111,7 @@ pub(crate) async fn read_json<R: AsyncRead + Unpin, T: for<'a> Deserialize<'a>>(
     Ok(serde_json::from_slice(&bytes)?)
 }
 
-/// Reads what a connection opens with, or the answer to that, and writes it again: for those who
-/// try any bytes.
+/// Decodes and re-encodes a handshake request or response, for fuzzing.
 pub async fn read_and_write(mut from: &[u8], is_answer: bool) -> io::Result<Vec<u8>> {
     let mut out = Vec::new();
     match is_answer {
@@ -135,7 +133,7 @@ pub fn put_frame(out: &mut Vec<u8>, cell: u32, fill: impl FnOnce(&mut Vec<u8>)) 
     out[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Takes one whole frame off the front of `buffer`: (cell, payload).
+/// Removes one complete frame from the front of `buffer` and returns (cell, payload).
 pub fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<(u32, Bytes)>> {
     if buffer.len() < FRAME_HEAD {
         return Ok(None);
@@ -157,7 +155,7 @@ pub fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<(u32, Bytes)>> {
     Ok(Some((cell, buffer.split_to(len).freeze())))
 }
 
-/// `host:port` of a peer URL.
+/// Returns the `host:port` of a peer URL.
 pub(crate) fn address(url: &str) -> &str {
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
     rest.trim_end_matches('/')
