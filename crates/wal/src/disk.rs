@@ -1,31 +1,30 @@
-//! The few things that a journal asks of a directory.
+//! The file operations that the journal needs.
 
 use crate::sectors::SECTOR;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-/// One directory of a disk. The host binds it to real files, tests to memory.
+/// A directory of files. The host implements it with real files, and tests with memory.
 pub trait Disk: Send {
-    /// Names of the files in it.
+    /// Returns the names of the files.
     fn list(&mut self) -> io::Result<Vec<String>>;
-    /// All bytes of a file.
+    /// Reads a whole file.
     fn read(&mut self, name: &str) -> io::Result<Vec<u8>>;
-    /// How many bytes a file has.
+    /// Returns a file's length in bytes.
     fn len(&mut self, name: &str) -> io::Result<u64>;
-    /// A new file of `len` bytes, every one of them written (zeros) and
-    /// durable, so that later overwrites change no metadata.
+    /// Creates a file of `len` durably written zeros, so that later overwrites change no metadata.
     fn create(&mut self, name: &str, len: u64) -> io::Result<()>;
     /// Overwrites bytes within a file.
     fn write_at(&mut self, name: &str, offset: u64, bytes: &[u8]) -> io::Result<()>;
     /// Makes what was written to a file durable.
     fn sync(&mut self, name: &str) -> io::Result<()>;
-    /// Renames, durably (the directory is synced too).
+    /// Renames a file durably, syncing the directory.
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()>;
-    /// Removes, durably.
+    /// Removes a file durably.
     fn remove(&mut self, name: &str) -> io::Result<()>;
 }
 
-/// A disk in memory that can lose what was not synced.
+/// An in-memory disk that can lose unsynced writes.
 #[derive(Clone, Default, Debug)]
 pub struct MemDisk {
     files: BTreeMap<String, MemFile>,
@@ -33,12 +32,12 @@ pub struct MemDisk {
 
 #[derive(Clone, Default, Debug)]
 struct MemFile {
-    /// What is read: the page cache.
+    /// The contents that reads see (the page cache).
     now: Vec<u8>,
     durable: Vec<u8>,
     /// Sectors written since the last sync.
     dirty: BTreeSet<usize>,
-    /// The durable bytes were damaged behind the cache's back.
+    /// Whether the durable bytes were corrupted without updating the cache.
     damaged: bool,
 }
 
@@ -59,8 +58,8 @@ impl MemFile {
 }
 
 impl MemDisk {
-    /// What a crash leaves: durable bytes, plus those unsynced sectors for which
-    /// `keep(file, sector)` says that they reached the disk.
+    /// Simulates a crash. Keeps the durable bytes, and the unsynced sectors for which `keep(file,
+    /// sector)` returns true.
     pub fn crash(&mut self, mut keep: impl FnMut(&str, usize) -> bool) {
         for (name, file) in &mut self.files {
             // A sector is written whole or not at all.
@@ -73,15 +72,15 @@ impl MemDisk {
         }
     }
 
-    /// A sync that fails, as Linux's do: what was to be written counts as clean. It is still
-    /// read as it was written, no later sync writes it, and a loss of power takes it.
+    /// Simulates a failed sync as on Linux, which marks dirty pages clean. The data stays readable,
+    /// but no later sync writes it and a power loss discards it.
     pub fn fail_sync(&mut self, name: &str) {
         if let Some(f) = self.files.get_mut(name) {
             f.dirty.clear();
         }
     }
 
-    /// The bytes of a file, to look at or to damage.
+    /// Returns a file's bytes, for inspection or corruption.
     pub fn bytes_mut(&mut self, name: &str) -> Option<&mut Vec<u8>> {
         let f = self.files.get_mut(name)?;
         f.refresh();
@@ -91,7 +90,8 @@ impl MemDisk {
         Some(&mut f.durable)
     }
 
-    /// Puts bytes where nobody asked for them, as far as they fit: durable at once.
+    /// Simulates a misdirected write, which is immediately durable and is clipped to the file's
+    /// length.
     pub fn overwrite(&mut self, name: &str, offset: u64, bytes: &[u8]) {
         let Some(f) = self.files.get_mut(name) else { return };
         for copy in [&mut f.now, &mut f.durable] {

@@ -1,40 +1,40 @@
 use std::fmt;
 use std::io;
 
-/// Why the journal cannot go on. After any of these nothing more is appended.
+/// A fatal journal error. No further appends are accepted.
 #[derive(Debug)]
 pub enum JournalError {
     /// The disk failed. A failed sync leaves it unknown what is durable, so the
     /// node must stop.
     Io {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// To which file.
+        /// The file name.
         file: String,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
     /// Acknowledged records cannot be read any more.
     Damaged {
-        /// In which file.
+        /// The file name.
         file: String,
-        /// At which byte.
+        /// The byte offset.
         offset: u64,
-        /// What is wrong there.
+        /// A description of the corruption.
         what: String,
     },
-    /// The file is another node's or of a format that this version cannot read.
+    /// The file belongs to another node or has an unsupported format.
     Foreign {
-        /// Which file.
+        /// The file name.
         file: String,
-        /// What it is.
+        /// A description of the mismatch.
         what: String,
     },
-    /// The record is larger than a segment can hold.
+    /// The batch is larger than a segment can hold.
     TooLarge {
-        /// Its size.
+        /// The batch's size.
         bytes: usize,
-        /// The most that fits.
+        /// The maximum size.
         most: usize,
     },
     /// An earlier error has closed the journal.

@@ -1,32 +1,32 @@
-//! The bytes of a segment. See `docs/internals/journal.md`; keep both in step.
+//! The segment file format. Keep it in sync with `docs/internals/journal.md`.
 //!
-//! A segment is a header and then records, each padded to 8 bytes, laid out over
-//! stamped sectors (`sectors.rs`). A batch is the records of one append, closed by
-//! a footer record. All integers are little-endian, all offsets logical.
+//! A segment is a header followed by records, each padded to 8 bytes, laid out over stamped sectors
+//! (`sectors.rs`). A batch is the records of one append, terminated by a footer record. All
+//! integers are little-endian, and all offsets are logical.
 
 use bytes::Bytes;
 use std::fmt;
 use synod_base::{CellId, crc32c_append, planted};
 
-/// Version of the format that is written, in every segment's header.
+/// The current format version, stored in each segment header.
 pub const VERSION: u32 = 3;
-/// The oldest version that is read.
+/// The oldest readable format version.
 pub const VERSION_OLDEST: u32 = 2;
 /// Bytes before the first record.
 pub const SEGMENT_HEADER_LEN: usize = 64;
 pub(crate) const RECORD_HEADER_LEN: usize = 24;
 pub(crate) const FOOTER_CELL: u32 = u32::MAX;
 pub(crate) const FOOTER_LEN: usize = RECORD_HEADER_LEN + 8;
-/// Bytes of a header that name a release.
+/// The length of the release name in a header.
 const WRITER_LEN: usize = 16;
 const MAGIC: &[u8; 8] = b"SYNODWAL";
 
 /// One record of one cell.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Record {
-    /// Whose.
+    /// The cell that wrote the record.
     pub cell: CellId,
-    /// What the cell wrote.
+    /// The payload.
     pub bytes: Bytes,
 }
 
@@ -37,13 +37,13 @@ pub(crate) struct SegmentHeader {
     pub segment: u64,
     pub first_batch: u64,
     pub prev: u32,
-    /// Since version 3: the release of the program that began it, in ASCII.
+    /// The release that created the segment, in ASCII (since version 3).
     pub writer: [u8; WRITER_LEN],
-    /// Sectors of the file, at least; 0: not known.
+    /// The file's minimum length in sectors, or 0 if unknown.
     pub sectors: u32,
 }
 
-/// This program's release, as headers have it.
+/// Returns this program's release in header format.
 pub(crate) fn this_release() -> [u8; WRITER_LEN] {
     let mut writer = [0; WRITER_LEN];
     let release = env!("CARGO_PKG_VERSION").bytes();
@@ -51,7 +51,7 @@ pub(crate) fn this_release() -> [u8; WRITER_LEN] {
     writer
 }
 
-/// The release in a header's bytes, in words.
+/// Decodes the release name of a header.
 fn in_words(writer: &[u8]) -> String {
     let text = writer.split(|b| *b == 0).next().unwrap_or_default();
     text.iter().filter(|b| b.is_ascii_graphic()).map(|b| char::from(*b)).collect()
@@ -75,7 +75,7 @@ impl SegmentHeader {
         b
     }
 
-    /// `Ok(None)`: nothing was begun here.
+    /// Decodes a header. Returns `Ok(None)` if there is no valid one.
     pub fn decode(b: &[u8]) -> Result<Option<SegmentHeader>, UnknownVersion> {
         let Some(b) = b.get(..SEGMENT_HEADER_LEN) else {
             return Ok(None);
@@ -104,18 +104,18 @@ impl SegmentHeader {
         }))
     }
 
-    /// Which release began it; empty: not known.
+    /// Returns the release that created the segment, or an empty string if unknown.
     pub fn writer(&self) -> String {
         in_words(&self.writer)
     }
 }
 
-/// A segment that this program cannot read.
+/// A segment with an unsupported format version.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UnknownVersion {
-    /// Of its format.
+    /// The format version.
     pub version: u32,
-    /// The release that wrote it, if it says so.
+    /// The release that wrote the segment, if recorded.
     pub writer: String,
 }
 
@@ -129,7 +129,7 @@ impl fmt::Display for UnknownVersion {
     }
 }
 
-/// The place that a record's checksum is bound to.
+/// The node and segment that a record's checksum covers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Place {
     pub node: u64,
@@ -147,7 +147,7 @@ impl Place {
         ])
     }
 
-    /// Appends a record that will stand at `base + out.len()`; gives its checksum.
+    /// Appends a record for offset `base + out.len()` and returns its checksum.
     pub fn put(
         self,
         out: &mut Vec<u8>,
@@ -170,12 +170,13 @@ impl Place {
         crc
     }
 
-    /// The record at `offset` of a segment's bytes, if its checksum holds there.
+    /// Returns the record at `offset` if its checksum is valid for that position.
     pub fn get(self, segment: &[u8], offset: usize) -> Option<Raw> {
         self.get_since(segment, offset, 0)
     }
 
-    /// The same, if it is of a batch from `since` on: nothing else costs a checksum.
+    /// Returns the valid record at `offset` if its batch is `since` or later. Skips the checksum
+    /// for older batches.
     pub fn get_since(self, segment: &[u8], offset: usize, since: u64) -> Option<Raw> {
         let head = segment.get(offset..offset + RECORD_HEADER_LEN)?;
         if u64_at(head, 8) < since {
@@ -185,7 +186,7 @@ impl Place {
         let from = offset + RECORD_HEADER_LEN;
         let payload = segment.get(from..from.checked_add(len)?)?;
         let crc = u32_at(head, 20);
-        // Batches are read by `get`, what stands behind them is looked for by a number.
+        // The injected bug affects only batch reads through `get`, not the scan of the tail.
         let believed = since == 0 && planted("journal: a torn tail is accepted");
         if !believed && self.crc(offset as u64, &head[..20], payload) != crc {
             return None;
@@ -201,7 +202,7 @@ impl Place {
     }
 }
 
-/// A record whose own checksum holds.
+/// A record with a valid checksum.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Raw {
     pub cell: u32,
@@ -212,7 +213,7 @@ pub(crate) struct Raw {
     pub next: usize,
 }
 
-/// The size that a record of `len` payload bytes takes.
+/// Returns the encoded size of a record with `len` payload bytes.
 pub(crate) fn record_size(len: usize) -> usize {
     padded(RECORD_HEADER_LEN + len)
 }

@@ -1,11 +1,12 @@
-//! Which segments hold which log indexes, so that old entries can be kept and read back for a
-//! peer that catches up.
+//! Maps log indexes to segments, so that old entries can be retained and read for a peer that is
+//! catching up.
 //!
 //! **Invariants**
-//! - Segments leave oldest first. So if any version of an entry is left, its last one is.
+//! - Segments are dropped oldest first, so if any version of an entry remains, its last version
+//!   does.
 //! - A [`ReadPlan`] names every segment that may hold an index of its range.
-//! - A read returns all records that those segments had when it was planned, or fails. A segment
-//!   that is damaged, or was deleted or recycled meanwhile, cannot hide a later version of an entry.
+//! - A read either returns all records that its segments had at planning time, or fails. A corrupt,
+//!   deleted or recycled segment therefore cannot hide a later version of an entry.
 
 use crate::disk::Disk;
 use crate::format::Record;
@@ -31,19 +32,21 @@ struct Summary {
     span: Option<(u64, u64)>,
 }
 
-/// The segments to read for a range of indexes. It runs on any thread, beside appends.
+/// The segments to read for a range of indexes. The read can run on any thread, concurrently with
+/// appends.
 #[derive(Debug)]
 pub struct ReadPlan {
     /// The first index.
     pub from: u64,
-    /// The last index for which these segments are all that matter.
+    /// The last index that these segments fully cover.
     pub upto: u64,
     /// Each segment, with the number of records that it must have.
     segments: Vec<(u64, usize)>,
 }
 
 impl SegmentIndex {
-    /// Notes a durable record with entries in `span`. Every record must be noted, in order.
+    /// Registers a durable record with entries in `span`. Every record must be registered, in
+    /// order.
     pub fn note(&mut self, segment: u64, span: Option<(u64, u64)>) {
         match self.segments.back_mut() {
             Some(last) if last.segment == segment => {
@@ -55,17 +58,17 @@ impl SegmentIndex {
         }
     }
 
-    /// Recovery needs no segment before this one any more.
+    /// Records that recovery no longer needs the segments before `segment`.
     pub fn release_before(&mut self, segment: u64) {
         self.needed = self.needed.max(segment);
     }
 
-    /// The oldest segment that recovery needs.
+    /// Returns the oldest segment that recovery needs.
     pub fn needed(&self) -> u64 {
         self.needed
     }
 
-    /// Peers may need the entries from this index on; `None`: they need none.
+    /// Sets the lowest index that peers may need, or `None` if they need nothing.
     pub fn keep_from(&mut self, index: Option<u64>) {
         self.kept_from = index;
     }
@@ -84,8 +87,8 @@ impl SegmentIndex {
         first
     }
 
-    /// Plans a read from `from` on. It ends at `upto`, or where it would take another segment
-    /// than those that span `from`: usually there is one.
+    /// Plans a read from `from` up to `upto`. The plan ends early where it would need a segment
+    /// that does not span `from`. Usually only one segment does.
     pub fn plan(&self, from: u64, upto: u64) -> ReadPlan {
         let mut plan = ReadPlan { from, upto, segments: Vec::new() };
         for summary in &self.segments {

@@ -15,7 +15,7 @@ use synod_base::planted;
 /// Sizes of a journal.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Bytes of a segment. Sane: 1 MiB to 1 GiB. No batch may be larger.
+    /// The segment size, which also limits the batch size. Reasonable values are 1 MiB to 1 GiB.
     pub segment_bytes: u64,
     /// Dropped segments kept for reuse, so that their blocks need no
     /// allocation again. Each costs its size on disk.
@@ -28,12 +28,12 @@ impl Default for Options {
     }
 }
 
-/// What was found when a journal was opened.
+/// The result of journal recovery.
 #[derive(Debug, Default)]
 pub struct Recovery {
-    /// Every record of every whole batch, oldest first.
+    /// The records of all complete batches, oldest first.
     pub records: Vec<Record>,
-    /// File and offset of a torn tail that was cut.
+    /// The file and offset of a torn tail that was truncated.
     pub cut: Option<(String, u64)>,
 }
 
@@ -42,22 +42,22 @@ pub struct Journal<D: Disk> {
     disk: D,
     node: u64,
     options: Options,
-    /// Of the segments that are begun.
+    /// The format version for new segments.
     version: u32,
-    /// Of the last segment; 0: its header is to be written.
+    /// The format version of the last segment, or 0 if its header is not written yet.
     last_version: u32,
     /// Live segments, oldest first; the last one is written to.
     segments: Vec<u64>,
     spares: Vec<String>,
     mark: Mark,
-    /// Where the next batch goes in the last segment; 0: its header is to be written.
+    /// The offset of the next batch in the last segment, or 0 if its header is not written yet.
     end: usize,
-    /// Logical bytes of the last segment, which may be of another size.
+    /// The logical capacity of the last segment, which may differ from the configured size.
     end_max: usize,
     chain: u32,
     next_batch: u64,
     buffer: Vec<u8>,
-    /// The same as it goes to the disk.
+    /// `buffer` with sector stamps, as written to disk.
     laid_out: Vec<u8>,
     closed: bool,
 }
@@ -67,7 +67,7 @@ pub(crate) fn io_error(doing: &'static str, file: &str) -> impl FnOnce(io::Error
     move |source| JournalError::Io { doing, file, source }
 }
 
-/// The spares among these files that are as long as a segment; the others go.
+/// Returns the spare files that have the configured segment size, and deletes the other spares.
 fn usable_spares(
     disk: &mut impl Disk,
     names: Vec<String>,
@@ -87,8 +87,7 @@ fn usable_spares(
 }
 
 impl<D: Disk> Journal<D> {
-    /// Opens the journal in `disk`, reading what earlier lives left. `node` is
-    /// bound into every checksum.
+    /// Opens the journal in `disk` and recovers its records. Every checksum covers `node`.
     pub fn open(
         disk: D,
         node: u64,
@@ -99,9 +98,8 @@ impl<D: Disk> Journal<D> {
         opened.map(|(journal, recovery)| (journal, Recovery { records, ..recovery }))
     }
 
-    /// Like [`Journal::open`], and hands out each record with its segment instead of
-    /// gathering them: no more than a segment is in memory. What was handed out may be
-    /// followed by an error.
+    /// Opens the journal like [`Journal::open`], but passes each record and its segment to `take`,
+    /// so that only one segment is in memory. An error may follow records that were already passed.
     pub fn open_each(
         mut disk: D,
         node: u64,
@@ -138,7 +136,7 @@ impl<D: Disk> Journal<D> {
         }
         journal.mark.check(&segments)?;
         let last = segments.last().copied().unwrap_or(journal.mark.reached);
-        // Of a journal without a mark; the last one may not be begun.
+        // Initialize the mark of a journal that lacks one. The last segment may still be unused.
         let begun =
             if journal.end > 0 { last } else { segments.iter().rev().nth(1).copied().unwrap_or(0) };
         if begun > journal.mark.reached {
@@ -198,7 +196,7 @@ impl<D: Disk> Journal<D> {
         Ok(scan.batches.into_iter().flat_map(|b| b.records).collect())
     }
 
-    /// A segment whose header is not its own: made, and never written to.
+    /// Recovers a segment without a header of its own, which was created but never written.
     fn recover_unbegun(
         &mut self,
         segment: u64,
@@ -222,8 +220,7 @@ impl<D: Disk> Journal<D> {
                 None => at += 8,
             }
         }
-        // Its first append has been acknowledged only if the sector with the
-        // header was written.
+        // The first append can have been acknowledged only if the header's sector was written.
         if later || sectors.written(0, SEGMENT_HEADER_LEN, self.next_batch) {
             let what = "the segment's header was written and cannot be read".into();
             return Err(JournalError::Damaged { file, offset: 0, what });
@@ -234,13 +231,13 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    /// Makes durable what can be read of the last segment, and nothing behind it.
+    /// Makes the readable part of the last segment durable, and erases the rest.
     ///
-    /// The process before may have ended between the write and the sync of its last batch,
-    /// or *because* that sync failed. Then the system takes the pages for clean: they are
-    /// read as they were written, a further sync does nothing for them, and a loss of power
-    /// takes them. So they are written again: the last batch (those before it were synced
-    /// before it was begun), and all that is behind it, which may have been wiped in vain.
+    /// The previous process may have exited between the write and the sync of its last batch, or
+    /// *because* that sync failed. After a failed sync the kernel marks the pages clean: they stay
+    /// readable, but another sync ignores them and a power loss discards them. So this rewrites the
+    /// last batch (earlier ones were synced before it began) and everything after it, since an
+    /// earlier wipe may not have been durable either.
     fn write_tail_again(
         &mut self,
         file: &str,
@@ -263,8 +260,8 @@ impl<D: Disk> Journal<D> {
         self.wipe(file, bytes.len(), scan.end, scan.next_batch - 1)
     }
 
-    /// Nothing but zeros from `end` on, so that pieces of a torn batch cannot be
-    /// met again behind a later one; its sector keeps the stamp of the last batch.
+    /// Zeroes the file from `end` on, so that fragments of a torn batch cannot reappear after a
+    /// later batch. The sector at `end` keeps the last batch's stamp.
     fn wipe(
         &mut self,
         file: &str,
@@ -321,24 +318,24 @@ impl<D: Disk> Journal<D> {
         Err(JournalError::Damaged { file: file.to_owned(), offset: 0, what })
     }
 
-    /// Segments begun from now on are of this version, so that a release that knows no
-    /// newer one can read them; the present one is ended by the next append if it is of
-    /// another. Brought within [`VERSION_OLDEST`] to [`VERSION`].
+    /// Sets the format version of new segments, so that older releases can read them. The next
+    /// append rolls over if the current segment has another version. Clamped between
+    /// [`VERSION_OLDEST`] and [`VERSION`].
     pub fn set_version(&mut self, version: u32) {
         self.version = version.clamp(VERSION_OLDEST, VERSION);
     }
 
-    /// The segment that appends go to now.
+    /// Returns the segment that currently receives appends.
     pub fn segment(&self) -> u64 {
         self.segments.last().copied().unwrap_or(0)
     }
 
-    /// Most payload bytes of one batch of one record.
+    /// Returns the maximum payload size of a single-record batch.
     pub fn record_bytes_max(&self) -> usize {
         self.room() - SEGMENT_HEADER_LEN - record_size(0) - FOOTER_LEN
     }
 
-    /// Logical bytes of a segment.
+    /// Returns the logical capacity of a segment.
     fn room(&self) -> usize {
         capacity(self.options.segment_bytes as usize)
     }
@@ -421,7 +418,8 @@ impl<D: Disk> Journal<D> {
         match self.spares.pop() {
             Some(spare) => self.disk.rename(&spare, &file).map_err(io_error("reusing", &spare))?,
             None => {
-                // Made under another name: a half-made file is then never a segment.
+                // Use a temporary name, so that a partially created file is never taken for a
+                // segment.
                 let temporary = format!("{segment:016x}.making");
                 self.disk
                     .create(&temporary, self.options.segment_bytes)
@@ -434,7 +432,7 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    /// Drops whole segments older than `segment`; the present one always stays.
+    /// Drops the segments older than `segment`, but never the current one.
     pub fn drop_before(&mut self, segment: u64) -> Result<(), JournalError> {
         let keep = self.segments.partition_point(|s| *s < segment);
         let first = self.segments[keep.min(self.segments.len() - 1)];
@@ -453,10 +451,9 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    /// The name under which a segment made beforehand would be welcome, when
-    /// the present one is half full and no spare is left. Whoever makes it (with
-    /// [`Disk::create`], the size of a segment) hands it in by
-    /// [`Journal::add_spare`], so that appends never wait for it.
+    /// Returns a name for a spare segment if none is left and the current segment is half full,
+    /// unused or the only one. Create the file at segment size with [`Disk::create`] and pass it to
+    /// [`Journal::add_spare`], so that appends never wait for allocation.
     pub fn wants_spare(&self) -> Option<String> {
         let half = self.end * 2 >= self.end_max;
         let first = self.end == 0 || self.segments.len() == 1;
@@ -464,17 +461,17 @@ impl<D: Disk> Journal<D> {
         wanted.then(|| format!("{:016x}-{}.spare", self.segment(), self.next_batch))
     }
 
-    /// Takes a segment that was made beforehand.
+    /// Adds a preallocated segment file.
     pub fn add_spare(&mut self, name: String) {
         self.spares.push(name);
     }
 
-    /// Live segments, oldest first.
+    /// Returns the live segments, oldest first.
     pub fn segments(&self) -> &[u64] {
         &self.segments
     }
 
-    /// Gives the disk back.
+    /// Closes the journal and returns its disk.
     pub fn into_disk(self) -> D {
         self.disk
     }

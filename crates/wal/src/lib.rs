@@ -1,22 +1,22 @@
-//! The journal: what a node must remember before it answers. One journal
-//! serves all cells of a node, so one fsync serves them all (group commit).
+//! The journal (write-ahead log), which stores what a node must persist before it responds. Records
+//! are tagged by cell, and one fsync covers a whole batch (group commit).
 //!
-//! **Why a crate**: the file format and its recovery rules stand alone; the
-//! page `docs/internals/journal.md` describes the bytes.
+//! **Why a crate**: the file format and its recovery rules are self-contained.
+//! `docs/internals/journal.md` describes the format.
 //!
 //! **Invariants**
-//! - A record is returned by recovery only if its checksum holds for *this*
-//!   place (node, segment, offset) and it follows its predecessor.
-//! - A batch counts only with its footer: an append is all or nothing.
-//! - [`Journal::append`] returns only after the data are durable; after an
-//!   error the journal refuses everything (a failed fsync is never retried).
-//! - A torn tail is cut; a bad record with a later valid batch behind it is
-//!   [`JournalError::Damaged`], never skipped.
-//! - So is a segment in which something was acknowledged and that is gone, empty or cut
-//!   short: a mark beside the segments tells how far the journal had come.
+//! - Recovery returns a record only if its checksum is valid for *this* position (node, segment,
+//!   offset) and it chains to its predecessor.
+//! - A batch is valid only with its footer, so an append is atomic.
+//! - [`Journal::append`] returns only after the data is durable. After an error the journal refuses
+//!   all appends (a failed fsync is never retried).
+//! - A torn tail is truncated. A bad record followed by a valid later batch is
+//!   [`JournalError::Damaged`], and is never skipped.
+//! - A missing, empty or truncated segment that held acknowledged records is also reported as
+//!   damaged. A mark file records how far the journal had reached.
 //!
-//! **Must not know**: what a record means, what consensus is, threads, and
-//! which file system is beneath ([`Disk`]).
+//! **Must not know**: the meaning of records, consensus, threads, the underlying file system
+//! ([`Disk`]).
 
 mod disk;
 mod error;

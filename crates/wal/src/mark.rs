@@ -1,10 +1,9 @@
-//! Which segments a journal has, in a file beside them: so that one that is lost or emptied is
-//! not taken for one that was never written.
+//! The mark file records the range of segments, so that a lost or emptied segment is not mistaken
+//! for one that was never written.
 //!
 //! **Invariants**
-//! - A segment is marked after its first batch is durable, and before that batch is
-//!   acknowledged.
-//! - A segment is dropped after the mark says that another is the first.
+//! - A segment is marked after its first batch is durable and before that batch is acknowledged.
+//! - A segment is dropped only after the mark names a later segment as the first.
 
 use crate::disk::Disk;
 use crate::error::JournalError;
@@ -14,25 +13,25 @@ use crate::scan::segment_name;
 use crate::sectors::SECTOR;
 use synod_base::{crc32c_append, planted};
 
-/// The name of the file.
+/// The name of the mark file.
 pub const MARK_FILE: &str = "reached";
 const MAGIC: &[u8; 8] = b"SYNODMRK";
 /// Magic, node, first segment, last segment, checksum.
 const LEN: usize = 36;
 
-/// What such a file says.
+/// The contents of the mark file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Mark {
-    /// Whose journal it is.
+    /// The node that owns the journal.
     pub node: u64,
     /// The oldest segment that is needed.
     pub first: u64,
-    /// The last segment in which something was acknowledged; 0: none yet.
+    /// The last segment with acknowledged records, or 0 if there is none yet.
     pub reached: u64,
 }
 
 impl Mark {
-    /// Reads the bytes of such a file. One that was made and never written says nothing.
+    /// Decodes a mark file. A file that was created but never written yields an empty mark.
     pub fn decode(bytes: &[u8], node: u64) -> Result<Mark, JournalError> {
         if bytes.len() == SECTOR && bytes.iter().all(|b| *b == 0) {
             return Ok(Mark { node, first: 0, reached: 0 });
@@ -46,7 +45,7 @@ impl Mark {
         Ok(Mark { node: u64_at(bytes, 8), first: u64_at(bytes, 16), reached: u64_at(bytes, 24) })
     }
 
-    /// Reads the mark in `disk`, whose files are `names`; makes it if there is none.
+    /// Reads the mark from `disk`, whose files are `names`, and creates it if missing.
     pub(crate) fn open(
         disk: &mut impl Disk,
         names: &[String],
@@ -64,20 +63,20 @@ impl Mark {
             let what = format!("the journal of node {:x}, not of {node:x}", mark.node);
             return Err(JournalError::Foreign { file: MARK_FILE.into(), what });
         }
-        // The sync behind its last write may have failed: see the journal's tail.
+        // Rewrite the mark, because its last sync may have failed (see `write_tail_again`).
         if mark.reached > 0 || mark.first > 0 {
             mark.write(disk)?;
         }
         Ok(mark)
     }
 
-    /// Whether something was acknowledged in this segment.
+    /// Returns whether this segment has held acknowledged records.
     pub fn has_reached(&self, segment: u64) -> bool {
         segment <= self.reached && !planted("journal: an emptied segment is taken for a new one")
     }
 
-    /// Whether the first and the last of the segments are there. Those between know it of each
-    /// other.
+    /// Checks that the first and last segments exist. The chain of segment headers covers those in
+    /// between.
     pub fn check(&self, segments: &[u64]) -> Result<(), JournalError> {
         let needed =
             [self.first, self.reached].map(|n| (n > 0 && self.has_reached(n)).then_some(n));
@@ -89,13 +88,13 @@ impl Mark {
         }
     }
 
-    /// Something in this segment is durable.
+    /// Records that `segment` has a durable batch.
     pub(crate) fn reach(&mut self, disk: &mut impl Disk, segment: u64) -> Result<(), JournalError> {
         let first = if self.first == 0 { segment } else { self.first };
         self.set(disk, first, self.reached.max(segment))
     }
 
-    /// This segment is to be the first.
+    /// Records that `segment` is the new first segment.
     pub(crate) fn begin_at(
         &mut self,
         disk: &mut impl Disk,

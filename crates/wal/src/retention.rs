@@ -1,10 +1,10 @@
-//! Which segments a journal still needs.
+//! Tracks which segments a journal still needs.
 //!
-//! **Invariant**: a segment is kept while it, or one before it, may hold a
-//! record that concerns an index above what was forgotten.
+//! **Invariant**: a segment is kept while it or an earlier segment may hold a record above the
+//! compacted index.
 
-/// Knows of each live segment the last index that its records concern. For one
-/// cell; a driver of several keeps the least of what they answer.
+/// Tracks the last log index of each live segment, for one cell. A driver of several cells must
+/// keep the minimum of their results.
 #[derive(Debug, Default)]
 pub struct Retention {
     /// (segment, last index it may hold), oldest first.
@@ -12,12 +12,13 @@ pub struct Retention {
 }
 
 impl Retention {
-    /// After recovery: nothing in `segments` concerns an index above `last`.
+    /// Creates the tracker after recovery. No record in `segments` may concern an index above
+    /// `last`.
     pub fn new(segments: &[u64], last: u64) -> Retention {
         Retention { held: segments.iter().map(|s| (*s, last)).collect() }
     }
 
-    /// A batch that concerns indexes up to `last` went to `segment`.
+    /// Records that a batch with indexes up to `last` was written to `segment`.
     pub fn wrote(&mut self, segment: u64, last: u64) {
         match self.held.last_mut() {
             Some((s, l)) if *s == segment => *l = last.max(*l),
@@ -25,8 +26,8 @@ impl Retention {
         }
     }
 
-    /// Indexes up to `upto` are not needed any more: the first segment that
-    /// must stay; `current` is the one written to.
+    /// Releases the indexes up to `upto` and returns the first segment to keep. `current` is the
+    /// segment being written.
     pub fn forget(&mut self, upto: u64, current: u64) -> u64 {
         let upto = if synod_base::planted("journal: a segment is dropped too early") {
             upto + 300

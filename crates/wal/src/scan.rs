@@ -1,9 +1,9 @@
-//! Reading a segment back, and telling a torn tail from damage.
+//! Reads a segment and distinguishes a torn tail from corruption.
 //!
-//! One append is in flight at a time, and the next begins only when it is
-//! durable. So behind the last good batch `n` there may be pieces of batch
-//! `n + 1` (torn by a crash, never acknowledged), but nothing of `n + 2`. Torn it
-//! is only if some sector of it was not written (`sectors.rs`).
+//! Only one append is in flight at a time, and the next begins once it is durable. So the last good
+//! batch `n` may be followed by fragments of batch `n + 1` (torn by a crash and never
+//! acknowledged), but never by any of `n + 2`. A batch counts as torn only if one of its sectors
+//! was not written (`sectors.rs`).
 
 use crate::format::{
     FOOTER_CELL, Place, RECORD_HEADER_LEN, Record, SEGMENT_HEADER_LEN, SegmentHeader,
@@ -16,7 +16,7 @@ use synod_base::CellId;
 /// Bytes of a footer's payload.
 const FOOTER_LEN: u32 = 8;
 
-/// The file of a segment.
+/// Returns a segment's file name.
 pub fn segment_name(segment: u64) -> String {
     format!("{segment:016x}.seg")
 }
@@ -29,44 +29,44 @@ pub(crate) fn segment_number(name: &str) -> Option<u64> {
     u64::from_str_radix(hex, 16).ok()
 }
 
-/// One whole batch.
+/// A complete batch.
 #[derive(Clone, Debug)]
 pub struct ScannedBatch {
-    /// Its number, from 1, without gaps.
+    /// The batch number, starting at 1 and contiguous.
     pub number: u64,
-    /// Where it begins in the file.
+    /// The batch's offset in the file.
     pub offset: u64,
     /// Its records.
     pub records: Vec<Record>,
 }
 
-/// How a segment ends.
+/// The state of a segment after its last complete batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Tail {
-    /// Nothing of this segment's life follows the last batch.
+    /// Nothing written since the segment was last reused follows the last batch.
     Clean,
-    /// Pieces of one more batch follow that was never whole: cut them.
+    /// Fragments of an incomplete batch follow, and must be truncated.
     Torn {
-        /// Where they begin.
+        /// The offset of the fragments.
         offset: u64,
     },
-    /// Something that was acknowledged cannot be read.
+    /// Acknowledged data cannot be read.
     Damaged {
-        /// Where.
+        /// The offset of the corruption.
         offset: u64,
-        /// What.
+        /// A description of the corruption.
         what: String,
     },
 }
 
-/// What a segment holds.
+/// The contents of a segment.
 #[derive(Clone, Debug)]
 pub struct SegmentScan {
-    /// The node it belongs to and its number; `None`: never begun.
+    /// The node ID and segment number, or `None` if there is no valid header.
     pub owner: Option<(u64, u64)>,
-    /// Its whole batches, in order.
+    /// The complete batches, in order.
     pub batches: Vec<ScannedBatch>,
-    /// How it ends.
+    /// The state of the tail.
     pub tail: Tail,
     pub(crate) header: Option<SegmentHeader>,
     pub(crate) end: usize,
@@ -75,7 +75,7 @@ pub struct SegmentScan {
 }
 
 impl SegmentScan {
-    /// The format's version, and the release that began the segment (empty: not known).
+    /// Returns the format version and the release that created the segment (empty if unknown).
     pub fn format(&self) -> Option<(u32, String)> {
         self.header.map(|h| (h.version, h.writer()))
     }
@@ -110,7 +110,7 @@ pub fn scan_segment(file: &[u8]) -> Result<SegmentScan, UnknownVersion> {
     Ok(scan)
 }
 
-/// Reads one batch at `scan.end`; false when there is none that is whole.
+/// Reads one batch at `scan.end`. Returns false if there is no complete batch.
 fn read_batch(bytes: &Bytes, place: Place, scan: &mut SegmentScan) -> bool {
     let (mut at, mut chain) = (scan.end, scan.chain);
     let mut records = Vec::new();
@@ -146,7 +146,7 @@ fn read_batch(bytes: &Bytes, place: Place, scan: &mut SegmentScan) -> bool {
     }
 }
 
-/// What stands behind the last whole batch?
+/// Classifies the data after the last complete batch.
 fn judge_tail(sectors: &Sectors, place: Place, scan: &SegmentScan) -> Tail {
     let bytes = &sectors.data;
     let damaged = |at: usize, what: String| Tail::Damaged { offset: physical(at) as u64, what };
@@ -171,8 +171,8 @@ fn judge_tail(sectors: &Sectors, place: Place, scan: &SegmentScan) -> Tail {
         let what = format!("a record of batch {} was written and cannot be read", scan.next_batch);
         return damaged(at, what);
     }
-    // Any of its sectors, not only the first: one that stayed would pass for a piece
-    // of the batch that takes this number next.
+    // Check every sector, not just the first. A leftover sector would look like part of the next
+    // batch with this number.
     let begun = sectors.any_written(scan.end, scan.next_batch);
     match pieces || begun {
         true => Tail::Torn { offset: physical(scan.end) as u64 },
@@ -180,8 +180,8 @@ fn judge_tail(sectors: &Sectors, place: Place, scan: &SegmentScan) -> Tail {
     }
 }
 
-/// The first record of the unfinished batch that cannot be read, if all of it
-/// was written: then it has been damaged since.
+/// Returns the offset of the incomplete batch's first unreadable record if all sectors were
+/// written, which indicates corruption.
 fn first_damage(sectors: &Sectors, place: Place, scan: &SegmentScan) -> Option<usize> {
     let batch = scan.next_batch;
     let mut at = scan.end;
@@ -197,14 +197,14 @@ fn first_damage(sectors: &Sectors, place: Place, scan: &SegmentScan) -> Option<u
         return None;
     }
     let header = sectors.data.get(at..head)?;
-    // How long the batch is, its footer tells, wherever that stands: the length of what cannot
-    // be read may be what is damaged.
+    // Take the batch's end from its footer, because the bad record's length field may itself be
+    // corrupt.
     let footer = |at| {
         let raw = place.get_since(&sectors.data, at, batch)?;
         (raw.batch == batch && raw.cell == FOOTER_CELL).then_some(raw.next)
     };
     let end = (head..sectors.data.len()).step_by(8).find_map(footer).unwrap_or_else(|| {
-        // Its own length is to be believed if the rest of its header fits.
+        // Without a footer, trust the record's length if its batch number matches.
         let ours = u64_at(header, 8) == batch;
         let len = if u32_at(header, 4) == FOOTER_CELL { FOOTER_LEN } else { u32_at(header, 0) };
         if ours { head.saturating_add(len as usize) } else { head }

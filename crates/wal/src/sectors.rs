@@ -1,27 +1,26 @@
-//! Sectors that say which batch wrote them last.
+//! Sector stamps, which record the batch that last wrote each sector.
 //!
-//! A loss of power in the midst of an append leaves any of its sectors written
-//! and any not. Each sector ends in a stamp, the number of the batch that wrote
-//! it last: an unreadable record all of whose sectors carry its batch's stamp
-//! was written and has been damaged since, any other is what a crash left.
+//! A power loss during an append may leave any subset of its sectors written. Each sector therefore
+//! ends with the number of the batch that last wrote it. If all sectors of an unreadable record
+//! carry its batch's stamp, the record was fully written and later corrupted. Otherwise it is a
+//! torn write.
 //!
-//! Offsets are *logical* (into the data, without the stamps) or *physical*
-//! (into the file).
+//! Offsets are *logical* (into the data, without the stamps) or *physical* (into the file).
 
 use bytes::Bytes;
 
-/// The unit that a disk writes whole.
+/// The unit of atomic disk writes.
 pub const SECTOR: usize = 512;
 const STAMP: usize = 4;
-/// What a sector holds besides its stamp.
+/// The data bytes per sector, excluding the stamp.
 pub(crate) const DATA: usize = SECTOR - STAMP;
 
-/// Where a logical offset is in the file.
+/// Converts a logical offset to a file offset.
 pub(crate) fn physical(logical: usize) -> usize {
     logical / DATA * SECTOR + logical % DATA
 }
 
-/// How many logical bytes a file of `bytes` holds.
+/// Returns the logical capacity of a file of `bytes` bytes.
 pub(crate) fn capacity(bytes: usize) -> usize {
     bytes / SECTOR * DATA
 }
@@ -30,8 +29,8 @@ fn stamp(batch: u64) -> [u8; STAMP] {
     (batch as u32).to_le_bytes()
 }
 
-/// What to write at `physical(at)` so that `data` stands at `at`: through the
-/// end of the last sector, zeros behind the data, every sector stamped.
+/// Fills `out` with the bytes to write at `physical(at)` to store `data` at `at`. Pads the last
+/// sector with zeros and stamps every sector.
 pub(crate) fn lay_out(out: &mut Vec<u8>, at: usize, mut data: &[u8], batch: u64) {
     out.clear();
     let mut room = DATA - at % DATA;
@@ -47,7 +46,7 @@ pub(crate) fn lay_out(out: &mut Vec<u8>, at: usize, mut data: &[u8], batch: u64)
     }
 }
 
-/// A file taken apart.
+/// A file split into data and stamps.
 pub(crate) struct Sectors {
     /// The data of all sectors.
     pub data: Bytes,
@@ -59,20 +58,20 @@ impl Sectors {
         let mut data = Vec::with_capacity(capacity(file.len()));
         let mut stamps = Vec::with_capacity(file.len() / SECTOR);
         for sector in file.chunks(SECTOR) {
-            // A piece of a sector at the end was never written by a journal.
+            // A journal never writes a partial trailing sector.
             data.extend_from_slice(&sector[..sector.len().min(DATA)]);
             stamps.push(sector.get(DATA..SECTOR).map_or(0, |s| crate::format::u32_at(s, 0)));
         }
         Sectors { data: data.into(), stamps }
     }
 
-    /// Whether any sector from `from` (logical) on was written by `batch`.
+    /// Returns whether `batch` wrote any sector from logical offset `from` on.
     pub fn any_written(&self, from: usize, batch: u64) -> bool {
         self.stamps.iter().skip(from / DATA).any(|s| *s == batch as u32)
     }
 
-    /// Whether every sector from `from` to `to` (logical, at least one) was
-    /// written by `batch` or the one after it.
+    /// Returns whether `batch` or its successor wrote every sector in the logical range `from..to`
+    /// (at least one sector).
     pub fn written(&self, from: usize, to: usize, batch: u64) -> bool {
         let (first, last) = (from / DATA, to.max(from + 1).saturating_sub(1) / DATA);
         let by = |s: &u32| *s == batch as u32 || *s == (batch + 1) as u32;
