@@ -1,8 +1,8 @@
-//! The store on disk: which generation counts, and staging the next one.
+//! The on-disk store: selects the current generation and stages the next.
 //!
-//! **Folder**: `LOCK` (held while open), `CURRENT` (number of the generation
-//! that counts), `generation-N/`. Generations that do not count are removed
-//! at opening: they are staging that was broken off, or were superseded.
+//! **Directory layout**: `LOCK` (held while open), `CURRENT` (the current generation's number) and
+//! `generation-N/`. Opening removes all other generations, which are either superseded or left over
+//! from aborted staging.
 
 use crate::generation::{Generation, Workers, at, folder};
 use crate::options::DiskOptions;
@@ -17,14 +17,14 @@ use synod_mvcc::{Backlog, Batch, Space, Store, StoreError, StoreSize, Syncer};
 
 const CURRENT: &str = "CURRENT";
 
-/// See the file's header.
+/// The on-disk implementation of the state machine's store.
 pub struct DiskStore {
-    // Ahead of the generation: its threads end before it does.
+    // Declared before `generation`, so that the threads stop before it is dropped.
     workers: Workers,
     generation: Arc<Generation>,
     staged: Option<(Workers, Arc<Generation>)>,
     pace: Pace,
-    /// How long commits waited.
+    /// The total time that commits were throttled.
     slowed_us: u64,
     root: PathBuf,
     options: DiskOptions,
@@ -32,14 +32,15 @@ pub struct DiskStore {
 }
 
 impl DiskStore {
-    /// Opens the store in folder `root`, or makes it.
+    /// Opens the store in directory `root`, creating it if missing.
     pub fn open(root: impl AsRef<Path>, options: DiskOptions) -> Result<DiskStore, StoreError> {
         let root = root.as_ref().to_path_buf();
         fs::create_dir_all(&root).map_err(|e| at("making the folder", &root, &e))?;
         let lock = lock(&root)?;
         let number = match current(&root)? {
             Some(number) => number,
-            // `CURRENT` is written before the first generation, so it was lost, and any of them may count.
+            // `CURRENT` is written before the first generation, so it was lost and any generation
+            // could be the current one.
             None if !generations(&root)?.is_empty() => {
                 let missing = root.join(CURRENT);
                 return Err(StoreError::corrupt(format!("{} is missing", missing.display())));
@@ -91,7 +92,7 @@ fn current(root: &Path) -> Result<Option<u64>, StoreError> {
     }
 }
 
-/// Names the generation that counts, durably and at once.
+/// Sets the current generation atomically and durably.
 fn set_current(root: &Path, number: u64) -> Result<(), StoreError> {
     let written = || -> std::io::Result<()> {
         let new = root.join("CURRENT.new");
@@ -154,7 +155,7 @@ impl Store for DiskStore {
         Box::new(move || {
             generation.flush()?;
             if let Some(waker) = waker.upgrade() {
-                // The flusher finds nothing to do and passes it on to the compactor.
+                // The flush thread has nothing to do and wakes the compaction thread.
                 let _ = waker.try_send(());
             }
             generation.check()

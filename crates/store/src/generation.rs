@@ -1,12 +1,12 @@
-//! One tree in one folder, with the threads that flush and compact it.
+//! A generation: one LSM tree in one directory, with its flush and compaction threads.
 //!
 //! **Invariants**
-//! - Only the writer inserts and seals; flushing and compacting may happen anywhere.
-//! - A memtable leaves the list after its tables are in the tree: whoever takes the
-//!   list first and a sequence number after it misses nothing.
-//! - Nobody but the threads here waits for the tree's lock: see [`Tables`].
-//! - Nothing that a pinned sequence number can see is dropped.
-//! - The threads end, and are waited for, with their [`Workers`].
+//! - Only the writer inserts and seals. Any thread may flush or compact.
+//! - A memtable leaves the list only after its tables are in the tree. A reader that takes the list
+//!   first and a sequence number afterwards misses nothing.
+//! - Only flushing and compaction wait for the tree's lock: see [`Tables`].
+//! - No data visible at a pinned sequence number is dropped.
+//! - Dropping [`Workers`] stops and joins the threads.
 
 use crate::memtable::Memtable;
 use crate::options::{DiskOptions, TABLE_BYTES};
@@ -24,17 +24,16 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use synod_mvcc::{Batch, Space, StoreError};
 
-/// How much flushing and compaction yield to what clients wait for (Unix niceness). Not
-/// more: on a machine without a processor to spare they would fall behind, and clients wait
-/// for that in the end.
+/// The Unix nice value for flushing and compaction. With a higher value they would fall behind on a
+/// busy machine, and eventually stall clients.
 const WORKERS_NICE: i32 = 5;
-/// How long a flush keeps a flushed memtable, so that it and not the writer's
-/// thread frees it: until the views that show it are replaced, but no longer.
+/// The maximum time that a flush waits for views to release a flushed memtable, so that the flush
+/// thread frees it instead of the writer.
 const FREE_WITHIN: Duration = Duration::from_millis(50);
-/// Runs in level 0 from which they are merged into level 1.
+/// The number of level 0 runs that triggers a merge into level 1.
 const L0_RUNS: u8 = 4;
 
-/// Which sequence numbers views still read at.
+/// The sequence numbers pinned by views, with reference counts.
 #[derive(Default)]
 pub(crate) struct Pins(Mutex<BTreeMap<SeqNo, usize>>);
 
@@ -63,7 +62,7 @@ impl Pins {
     }
 }
 
-/// What is not in tables yet.
+/// The data not yet flushed to tables.
 #[derive(Clone, Default)]
 pub(crate) struct Memtables {
     pub(crate) active: Arc<Memtable>,
@@ -71,12 +70,11 @@ pub(crate) struct Memtables {
     pub(crate) sealed: Vec<Arc<Memtable>>,
 }
 
-/// See the file's header.
+/// One LSM tree and its memtables.
 pub(crate) struct Generation {
     tree: AnyTree,
     tables: Mutex<Arc<Tables>>,
-    /// Held while the tables are looked up and put there: the newest list is never replaced by one
-    /// before it.
+    /// Serializes updates of `tables`, so that an older list never replaces a newer one.
     changes: Mutex<()>,
     memtables: Mutex<Arc<Memtables>>,
     pub(crate) pins: Pins,
@@ -84,9 +82,9 @@ pub(crate) struct Generation {
     path: PathBuf,
     seqno: SequenceNumberCounter,
     memtable_bytes: u64,
-    /// Why flushing failed, once it has: commits then fail too.
+    /// The first flush or compaction error. Once it is set, commits fail too.
     failed: Mutex<Option<StoreError>>,
-    /// Set when this content is superseded: the folder goes with the last view.
+    /// Whether this generation is superseded. Its directory is then removed with the last view.
     obsolete: AtomicBool,
 }
 
@@ -121,19 +119,19 @@ impl Generation {
         }))
     }
 
-    /// The sequence number at which everything inserted so far is visible.
-    /// Only the writer may ask, between batches.
+    /// Returns the sequence number at which all inserted data is visible. Only the writer may call
+    /// this, between batches.
     pub(crate) fn now(&self) -> SeqNo {
         self.seqno.get()
     }
 
-    /// Nothing that is visible at or above this number may be dropped.
+    /// Returns the garbage collection watermark. Data visible at or above it must be kept.
     fn watermark(&self) -> SeqNo {
         self.pins.lowest().unwrap_or_else(|| self.seqno.get()).saturating_sub(1)
     }
 
-    /// Inserts a batch; then seals the memtable if it is full. Gives the bytes that it
-    /// took, and whether it was sealed.
+    /// Inserts a batch and seals the memtable if it is full. Returns the bytes added and whether it
+    /// was sealed.
     pub(crate) fn insert(&self, batch: Batch) -> (u64, bool) {
         let memtables = self.memtables();
         let before = memtables.active.bytes();
@@ -142,24 +140,24 @@ impl Generation {
         (bytes.saturating_sub(before), bytes >= self.memtable_bytes && self.seal())
     }
 
-    /// What is in tables.
+    /// Returns the current set of tables.
     pub(crate) fn tables(&self) -> Arc<Tables> {
         Arc::clone(&self.tables.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// There are other tables than before.
+    /// Refreshes the cached set of tables.
     fn tables_changed(&self) {
         let _one_at_a_time = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
         let new = Arc::new(Tables::of(&self.tree));
         *self.tables.lock().unwrap_or_else(PoisonError::into_inner) = new;
     }
 
-    /// Bytes that the tree's cache takes.
+    /// Returns the size of the block cache in bytes.
     pub(crate) fn cache_bytes(&self) -> u64 {
         self.tree.tree_config().cache.size()
     }
 
-    /// What is not in tables yet.
+    /// Returns the current memtables.
     pub(crate) fn memtables(&self) -> Arc<Memtables> {
         Arc::clone(&self.memtables.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -169,8 +167,8 @@ impl Generation {
         change(Arc::make_mut(&mut memtables));
     }
 
-    /// Seals the memtable, so that a flush takes everything inserted so far. Says
-    /// whether there was anything.
+    /// Seals the active memtable, so that a flush covers all inserted data. Returns false if it was
+    /// empty.
     pub(crate) fn seal(&self) -> bool {
         let active = Arc::clone(&self.memtables().active);
         let any = !active.is_empty();
@@ -181,11 +179,10 @@ impl Generation {
         any
     }
 
-    /// Flushes what is sealed. Once this has returned, all that was sealed
-    /// before the call is durable.
+    /// Flushes the sealed memtables. On success, all data sealed before the call is durable.
     pub(crate) fn flush(&self) -> Result<(), StoreError> {
         let _one_at_a_time = self.tree.get_flush_lock();
-        // Not what is sealed meanwhile: under load that would never end.
+        // Ignore memtables sealed after this point, or the loop would never end under load.
         let sealed = self.memtables().sealed.clone();
         for oldest in sealed {
             let flushed = self.flush_one(&oldest);
@@ -247,7 +244,7 @@ impl Generation {
         failed.as_ref().map_or(Ok(()), |error| Err(error.clone()))
     }
 
-    /// Waits while too many memtables are sealed: the bound on memory.
+    /// Blocks while too many memtables are sealed, which bounds memory use.
     pub(crate) fn wait_for_flush(&self) -> Result<(), StoreError> {
         while self.memtables().sealed.len() > SEALED_MAX {
             self.check()?;
@@ -256,12 +253,12 @@ impl Generation {
         Ok(())
     }
 
-    /// Runs in level 0, and sealed memtables: what workers have before them.
+    /// Returns the number of level 0 runs and of sealed memtables.
     pub(crate) fn backlog(&self) -> (usize, usize) {
         (self.tables().runs, self.memtables().sealed.len())
     }
 
-    /// Removes the folder once nobody reads it any more.
+    /// Marks the directory for removal once the last reader is gone.
     pub(crate) fn retire(&self) {
         self.obsolete.store(true, Ordering::Relaxed);
     }
@@ -270,18 +267,18 @@ impl Generation {
 impl Drop for Generation {
     fn drop(&mut self) {
         if self.obsolete.load(Ordering::Relaxed) {
-            // What cannot be removed now is removed at the next opening.
+            // Anything that cannot be removed now is removed on the next open.
             let _ = std::fs::remove_dir_all(&self.path);
         }
     }
 }
 
-/// The folder of a generation.
+/// Returns a generation's directory.
 pub(crate) fn folder(root: &Path, number: u64) -> PathBuf {
     root.join(format!("generation-{number}"))
 }
 
-/// A key as it is in the tree.
+/// Returns the tree key, which is `key` prefixed with its key space.
 pub(crate) fn prefixed(space: Space, key: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(1 + key.len());
     out.push(space as u8);
@@ -289,7 +286,7 @@ pub(crate) fn prefixed(space: Space, key: &[u8]) -> Bytes {
     out.into()
 }
 
-/// What the tree says, told apart: the system refuses, or what it gave is damaged.
+/// Classifies a tree error as an I/O error or as corruption.
 pub(crate) fn of_tree(what: &str, path: &Path, error: lsm_tree::Error) -> StoreError {
     match error {
         lsm_tree::Error::Io(e) => at(what, path, &e),
@@ -299,7 +296,7 @@ pub(crate) fn of_tree(what: &str, path: &Path, error: lsm_tree::Error) -> StoreE
     }
 }
 
-/// What is damaged, in words.
+/// Describes a corruption error.
 pub(crate) fn damage(error: &lsm_tree::Error) -> String {
     match error {
         lsm_tree::Error::ChecksumMismatch { .. } => "a checksum does not match".into(),
@@ -308,7 +305,7 @@ pub(crate) fn damage(error: &lsm_tree::Error) -> String {
     }
 }
 
-/// An error with what was done and where.
+/// Creates an I/O error that names the operation and the path.
 pub(crate) fn at(what: &str, path: &Path, error: &dyn std::fmt::Display) -> StoreError {
     StoreError::io(format!("{what} in {} failed: {error}", path.display()))
 }
@@ -316,7 +313,7 @@ pub(crate) fn at(what: &str, path: &Path, error: &dyn std::fmt::Display) -> Stor
 /// The threads of a generation: one flushes, one compacts, so that a long
 /// compaction does not hold up flushing.
 pub(crate) struct Workers {
-    /// `None` once they are to end: the only strong reference is here.
+    /// The only strong reference to the wakeup channel. Set to `None` to stop the threads.
     wake: Option<Arc<SyncSender<()>>>,
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
@@ -326,14 +323,14 @@ impl Workers {
     pub(crate) fn start(generation: &Arc<Generation>) -> Result<Workers, StoreError> {
         let (wake, sealed) = sync_channel(1);
         let (flushed, compact) = sync_channel(1);
-        // Left over from the last time, perhaps.
+        // The previous run may have left compaction work.
         let _ = flushed.try_send(());
         let stop = Arc::new(AtomicBool::new(false));
         let mut workers =
             Workers { wake: Some(Arc::new(wake)), stop: Arc::clone(&stop), threads: Vec::new() };
         let shared = Arc::clone(generation);
         workers.spawn("state-flush", move || {
-            // Gently: commits go on meanwhile, and wait only if this is far behind.
+            // Run at lower priority. Commits wait only if flushing falls far behind.
             let _ = rustix::process::nice(WORKERS_NICE);
             flush_loop(&shared, &sealed, &flushed);
         })?;
@@ -352,15 +349,15 @@ impl Workers {
         Ok(())
     }
 
-    /// Something was sealed (or flushed by somebody else).
+    /// Wakes the workers after a memtable was sealed, or was flushed by another thread.
     pub(crate) fn wake(&self) {
         if let Some(wake) = &self.wake {
-            // A full channel means that it will wake anyway.
+            // A full channel means that a wakeup is already pending.
             let _ = wake.try_send(());
         }
     }
 
-    /// What [`Workers::wake`] does, for elsewhere. It must not keep the threads alive.
+    /// Returns a weak handle that acts like [`Workers::wake`] without keeping the threads alive.
     pub(crate) fn waker(&self) -> Weak<SyncSender<()>> {
         self.wake.as_ref().map(Arc::downgrade).unwrap_or_default()
     }
@@ -377,7 +374,7 @@ impl Drop for Workers {
         self.stop.store(true, Ordering::Relaxed);
         self.wake = None;
         for thread in self.threads.drain(..) {
-            // A panic there was a failed flush; `check` has told.
+            // A panic in a worker is a failed flush, which `check` has reported.
             let _ = thread.join();
         }
     }

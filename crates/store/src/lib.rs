@@ -1,25 +1,22 @@
-//! The state on a real disk: [`synod_mvcc::Store`] over the log-structured
-//! merge tree of the fjall project.
+//! The on-disk state store: implements [`synod_mvcc::Store`] on the fjall project's log-structured
+//! merge tree.
 //!
-//! **Why a crate**: the only place that knows the storage library, and threads
-//! and files of the state.
+//! **Why a crate**: no other crate knows the storage library or the store's threads and files.
 //!
-//! **Why the tree itself and not the fjall database around it**: fjall keeps a
-//! journal of its own, which our journal makes superfluous (it replays
-//! everything above the applied index), which doubles the bytes written, whose
-//! fsync holds up every commit, and which must be replayed at opening. Without
-//! it a sync is the flush of a memtable to a table file, beside which commits go on.
+//! **Why the bare tree instead of the fjall database**: fjall has its own journal, which is
+//! redundant because Synod's journal replays everything above the applied index. That second
+//! journal would double the bytes written, block every commit on its fsync, and need a replay on
+//! open. Without it, a sync is a memtable flush that runs concurrently with commits.
 //!
 //! **Invariants**
-//! - One memtable of ours (the tree's stay empty) and one tree hold all key
-//!   spaces, the tree's keys prefixed with the space, so that one memtable holds
-//!   a batch whole: memtables are sealed between batches only, and flushed to
-//!   tables in order, so what is on disk is always the state after some commit.
-//! - A view is taken between batches, by the writer; what is on disk is never
-//!   taken from under it (`Pins`).
-//! - No commit waits for compaction: commits are slowed while it is behind (`pace.rs`).
-//! - Each staged content is a generation with a folder of its own; the file
-//!   `CURRENT` names the one that counts and is replaced atomically.
+//! - All key spaces share one custom memtable (the tree's own stay empty) and one tree, whose keys
+//!   are prefixed with the space. Memtables are sealed only between batches and flushed in order,
+//!   so the disk always holds the state after some commit.
+//! - The writer creates views between batches. Data that a view can read is never removed from disk
+//!   (`Pins`).
+//! - No commit blocks on compaction. Commits are throttled while it is behind (`pace.rs`).
+//! - Each staged state is a generation with its own directory. The file `CURRENT` names the active
+//!   generation and is replaced atomically.
 //!
 //! **Must not know**: revisions, leases, consensus.
 

@@ -1,13 +1,13 @@
-//! What was committed and is not in tables yet.
+//! The memtable: committed data not yet flushed to tables.
 //!
-//! **Why not the tree's own**: its skip list takes a node for every version of
-//! a key, and a search that compares twice as many keys. Here a key that is
-//! written again replaces its version, unless a view may still read that.
+//! **Why not the tree's memtable**: its skip list allocates a node for every version of a key, and
+//! a search compares twice as many keys. Here, a write replaces the key's previous version unless a
+//! view may still read it.
 //!
 //! **Invariants**
-//! - One writer; its batches have ascending sequence numbers. Who reads at
-//!   number `n` sees the newest version below `n`.
-//! - A version that a pinned number sees is kept for as long as the memtable.
+//! - There is one writer, whose batches have ascending sequence numbers. A reader at number `n`
+//!   sees the newest version below `n`.
+//! - A version visible at a pinned number is kept for the memtable's lifetime.
 //! - A sealed memtable never changes.
 
 use crate::sorted::Sorted;
@@ -18,20 +18,19 @@ use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 use synod_mvcc::{Batch, Space};
 
-/// What a version takes beside its key and value: its place in the map, and
-/// what the allocator adds.
+/// The memory overhead of a version: its map entry and allocator overhead.
 const VERSION_BYTES: usize = 160;
-/// Entries that a scan takes under one hold of the lock, at first and at most:
-/// the writer waits meanwhile.
+/// The initial and maximum number of entries that a scan reads per lock acquisition, during which
+/// the writer is blocked.
 const SCAN_FIRST: usize = 4;
 const SCAN_MAX: usize = 256;
 
-/// A version of a key; `None`: it was removed.
+/// A version of a key. A value of `None` is a tombstone.
 type Version = (SeqNo, Option<Bytes>);
 
 struct Slot {
     newest: Version,
-    /// Those before it that views may read, oldest first.
+    /// Older versions that views may still read, oldest first.
     older: Vec<Version>,
 }
 
@@ -41,7 +40,7 @@ impl Slot {
         versions.rev().find(|(written, _)| *written < seqno).map(|(_, value)| value)
     }
 
-    /// A new version; gives the bytes of those that nobody can read any more.
+    /// Adds a new version and returns the bytes freed by dropping unreachable ones.
     fn replace(&mut self, version: Version, pins: &[SeqNo]) -> usize {
         let mut until = version.0;
         self.older.push(std::mem::replace(&mut self.newest, version));
@@ -57,16 +56,17 @@ impl Slot {
     }
 }
 
-/// Pairs that are added while readers wait.
+/// The number of pairs inserted per lock acquisition.
 const AT_ONCE: usize = 1_000;
-/// In between they get their turn: who takes the lock again at once is quicker than who has to wake up.
+/// The pause between acquisitions. Without it, the writer would retake the lock before waiting
+/// readers wake up.
 const LET_IN: Duration = Duration::from_micros(50);
 
-/// Pairs that are sorted in at once, in one pass through the map. Others wait meanwhile.
+/// The number of buffered pairs merged into the map in one pass under the lock.
 const FRESH_MAX: usize = SCAN_MAX;
 
-/// Whether a space is rarely read: what is written there is sorted in when enough has gathered, or when somebody
-/// reads.
+/// Returns whether a space is rarely read. Writes to such a space are buffered until the buffer is
+/// full or the space is read.
 fn is_rarely_read(space: Space) -> bool {
     matches!(space, Space::History | Space::Versions)
 }
@@ -74,12 +74,12 @@ fn is_rarely_read(space: Space) -> bool {
 #[derive(Default)]
 struct Map {
     sorted: Sorted<Slot>,
-    /// What came last, in the order in which it came; less than [`FRESH_MAX`].
+    /// Buffered writes in arrival order; fewer than [`FRESH_MAX`].
     fresh: Vec<(Bytes, Version)>,
 }
 
 impl Map {
-    /// Adds a version; gives the bytes of what nobody can read any more.
+    /// Adds a version and returns the bytes freed.
     fn put(&mut self, key: Bytes, version: Version, pins: &[SeqNo]) -> usize {
         let (length, mut freed) = (key.len(), 0);
         let slot = Slot { newest: version, older: Vec::new() };
@@ -87,10 +87,10 @@ impl Map {
         freed
     }
 
-    /// Sorts in what is fresh; gives the same.
+    /// Merges the buffered writes into the map and returns the bytes freed.
     fn settle(&mut self, pins: &[SeqNo]) -> usize {
         let mut fresh = std::mem::take(&mut self.fresh);
-        // Versions of one key stay in their order.
+        // A stable sort keeps the versions of a key in order.
         fresh.sort_by(|(a, _), (b, _)| a.cmp(b));
         let freed = fresh.drain(..).map(|(key, version)| self.put(key, version, pins)).sum();
         self.fresh = fresh;
@@ -101,24 +101,24 @@ impl Map {
 #[derive(Default)]
 struct Maps {
     all: [Map; Space::ALL.len()],
-    /// The numbers that views read at, as of the last batch. Later views see what is newest.
+    /// The pinned sequence numbers as of the last batch. Later views see the newest versions.
     pins: Vec<SeqNo>,
 }
 
-/// See the file's header.
+/// A multi-version in-memory table for all key spaces.
 #[derive(Default)]
 pub(crate) struct Memtable {
     maps: RwLock<Maps>,
     bytes: AtomicU64,
 }
 
-/// Whoever drops the last view of a large one, the thread that sends heartbeats perhaps, must not wait
-/// until a million keys are freed.
+/// Frees a large memtable on a separate thread, because the last view may be dropped by the thread
+/// that sends heartbeats.
 impl Drop for Memtable {
     fn drop(&mut self) {
         let maps = std::mem::take(self.maps.get_mut().unwrap_or_else(PoisonError::into_inner));
         if maps.all.iter().map(|map| map.sorted.len()).sum::<usize>() > 10 * AT_ONCE {
-            // Without a thread it is done here.
+            // If the thread cannot start, the maps are freed here.
             let _ = std::thread::Builder::new().name("state-drop".into()).spawn(move || drop(maps));
         }
     }
@@ -133,7 +133,8 @@ impl Memtable {
         self.maps.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// For who reads a space. What comes to it afterwards is not for that reader.
+    /// Merges a space's buffered writes and returns a read lock. Later writes are not visible to
+    /// this reader anyway.
     fn settled(&self, space: Space) -> RwLockReadGuard<'_, Maps> {
         let maps = self.read();
         if maps.all[space as usize].fresh.is_empty() {
@@ -150,18 +151,18 @@ impl Memtable {
         self.bytes.fetch_sub(freed as u64, Ordering::Relaxed);
     }
 
-    /// Sorts in all that is fresh, before it is sealed: whoever flushes it yields to others, and must not hold
-    /// it up for the writer.
+    /// Merges all buffered writes before sealing, so that the low-priority flush thread never holds
+    /// the lock against the writer.
     pub(crate) fn settle_all(&self) {
         Space::ALL.into_iter().for_each(|space| self.settle(space));
     }
 
-    /// Adds a batch. `pins` are the numbers that views read at.
+    /// Inserts a batch. `pins` are the sequence numbers pinned by views.
     pub(crate) fn insert(&self, batch: Batch, seqno: SeqNo, pins: &[SeqNo]) {
         let mut ops = batch.ops.into_iter().peekable();
         while ops.peek().is_some() {
             let (mut added, mut freed) = (0, 0);
-            // Views read at an earlier number, so they need not wait for all of it.
+            // Views read at an earlier sequence number, so the lock can be released within a batch.
             let mut maps = self.write();
             maps.pins.clear();
             maps.pins.extend_from_slice(pins);
@@ -186,7 +187,7 @@ impl Memtable {
         }
     }
 
-    /// About what it takes in memory.
+    /// Returns the approximate memory use in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
@@ -195,14 +196,14 @@ impl Memtable {
         self.bytes() == 0
     }
 
-    /// What it knows of a key at `seqno`: nothing, that it was removed, or its value.
+    /// Looks up a key at `seqno`. Returns `None` if it is absent and `Some(None)` for a tombstone.
     pub(crate) fn get(&self, space: Space, key: &[u8], seqno: SeqNo) -> Option<Option<Bytes>> {
         self.settled(space).all[space as usize].sorted.get(key)?.at(seqno).cloned()
     }
 
-    /// Hands over the newest version of every key, in the order of spaces and keys,
-    /// for a flush: what older views read, they read here. Only of a sealed one: it
-    /// holds the lock.
+    /// Passes the newest version of every key to `take` for a flush, ordered by space and key.
+    /// Older views keep reading from the memtable. Holds the lock, so call it only on a sealed
+    /// memtable.
     pub(crate) fn with_newest<R>(
         &self,
         take: impl FnOnce(&mut dyn Iterator<Item = (Space, &Bytes, SeqNo, &Option<Bytes>)>) -> R,
@@ -216,7 +217,7 @@ impl Memtable {
         take(&mut all)
     }
 
-    /// The keys from `from` to `to` that it knows at `seqno`.
+    /// Iterates over the keys in `from..to` as of `seqno`, including tombstones.
     pub(crate) fn scan(
         &self,
         space: Space,
@@ -244,7 +245,7 @@ impl Memtable {
 pub(crate) struct Scan<'a> {
     memtable: &'a Memtable,
     space: Space,
-    /// What is left: from this key on, or behind it, and below the other.
+    /// The remaining range: from `from` (exclusive if `behind`) to `to` (exclusive).
     from: Bytes,
     behind: bool,
     to: Option<Bytes>,
@@ -256,7 +257,7 @@ pub(crate) struct Scan<'a> {
 }
 
 impl Scan<'_> {
-    /// Takes the next piece under one hold of the lock.
+    /// Reads the next chunk under one lock acquisition.
     fn refill(&mut self) {
         let mut piece = Vec::new();
         let (mut looked, mut last) = (0, None);

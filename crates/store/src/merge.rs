@@ -1,19 +1,19 @@
-//! A scan of a memtable over the scan of what lies beneath it.
+//! Merges a memtable scan with a scan of older data.
 //!
-//! **Invariants**: both go the same way and each key occurs at most once in
-//! either; what the memtable says of a key hides what is beneath.
+//! **Invariants**: both scans run in the same direction and yield each key at most once. A memtable
+//! entry shadows the older data.
 
 use crate::memtable::Scan;
 use std::cmp::Ordering;
 use std::iter::Peekable;
 use synod_mvcc::{Item, Pairs, Steps};
 
-/// See the file's header.
+/// An iterator that overlays a memtable on older data.
 pub(crate) struct Merge<'a> {
     under: Peekable<Pairs<'a>>,
     over: Peekable<Scan<'a>>,
     reverse: bool,
-    /// What may still be passed over, if that has a limit.
+    /// The remaining budget for skipping tombstones, if limited.
     steps: Option<&'a Steps>,
 }
 

@@ -1,4 +1,4 @@
-//! What can be tuned, and how it becomes the library's configuration.
+//! Tuning options and their mapping to the storage library's configuration.
 
 use lsm_tree::config::{
     BlockSizePolicy, BloomConstructionPolicy, CompressionPolicy, FilterPolicy, FilterPolicyEntry,
@@ -8,21 +8,19 @@ use lsm_tree::{Cache, CompressionType, Config, DescriptorTable, SequenceNumberCo
 use std::path::Path;
 use std::sync::Arc;
 
-/// Knobs of a store on disk.
+/// Tuning options of an on-disk store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DiskOptions {
-    /// Bytes of decoded blocks kept in memory. 8 MiB to some GiB; the part of
-    /// the live pairs that is read often should fit.
+    /// The block cache size, from 8 MiB to several GiB. The frequently read data should fit.
     pub cache_bytes: u64,
-    /// Bytes that a memtable takes before it is sealed and flushed. At most
-    /// four exist at once (three wait, then commits do). 4 MiB to 256 MiB:
-    /// smaller ones mean more compaction, larger ones more memory and more to
-    /// replay from the journal after a crash.
+    /// The size at which a memtable is sealed and flushed, from 4 MiB to 256 MiB. At most four hold
+    /// data at once: commits block when more than three await flushing. Smaller values cause more
+    /// compaction. Larger ones use more memory and lengthen journal replay after a crash.
     pub memtable_bytes: u64,
-    /// Files kept open. At least 64.
+    /// The maximum number of open files. At least 64.
     pub files_max: usize,
-    /// Compress blocks of the deeper levels with LZ4: a third to a half of the
-    /// space for text, at some CPU for reads that miss the cache.
+    /// Whether to compress the deeper levels with LZ4. Shrinks text to between a third and a half
+    /// of its size, and costs CPU on cache misses.
     pub compress: bool,
 }
 
@@ -37,8 +35,8 @@ impl Default for DiskOptions {
     }
 }
 
-/// Bytes of a table file: compaction rewrites whole tables, so smaller ones
-/// disturb less, larger ones mean fewer files.
+/// The target table size. Compaction rewrites whole tables, so smaller ones are less disruptive,
+/// while larger ones mean fewer files.
 pub(crate) const TABLE_BYTES: u64 = 32 << 20;
 
 impl DiskOptions {
@@ -60,13 +58,14 @@ impl DiskOptions {
                 deep,
             ]))
             .data_block_hash_ratio_policy(HashRatioPolicy::all(0.0))
-            // Most puts of new keys look for an old pair in vain: the filters
-            // answer that without touching a block.
+            // Most puts of new keys look up a previous value that does not exist. Bloom filters
+            // answer those without reading a block.
             .filter_policy(FilterPolicy::all(FilterPolicyEntry::Bloom(
                 BloomConstructionPolicy::BitsPerKey(10.0),
             )))
-            // A table's whole index or filter can take megabytes. In the cache they would push each other out, and
-            // each lookup would read one. So merged tables have theirs in pieces, and whole ones stay in memory.
+            // A table's whole index or filter can take megabytes. These would evict each other from
+            // the cache, and every lookup would reload one. So partition them in merged tables, and
+            // pin the unpartitioned ones in memory.
             .filter_block_partitioning_policy(PinningPolicy::new([false, true]))
             .index_block_partitioning_policy(PinningPolicy::new([false, true]))
             .filter_block_pinning_policy(PinningPolicy::all(true))

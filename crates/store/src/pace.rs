@@ -1,32 +1,32 @@
-//! How fast commits go while flushing and compaction fall behind.
+//! Throttles commits while flushing and compaction are behind.
 //!
-//! **Why**: a commit that waited until they have caught up would stand for seconds, and with
-//! it the thread that answers the other members: they would hold it for dead. Commits that
-//! are slowed little by little leave the workers the time they need, and none waits long.
+//! **Why**: blocking a commit until they catch up would stall the thread that responds to peers for
+//! seconds, and the node would appear dead. Gradual throttling gives the workers time without any
+//! long stall.
 
 use std::time::Duration;
 
-/// Runs in level 0 up to which commits go as fast as they can: every read looks into each.
+/// The number of level 0 runs up to which commits are not throttled. Every read checks each run.
 const RUNS_CALM: usize = 12;
-/// Sealed memtables that may wait before commits wait for one of them to be flushed.
+/// Maximum sealed memtables before commits block on a flush.
 pub(crate) const SEALED_MAX: usize = 3;
-/// Bytes a second at the first step; each further step halves it.
+/// The base write rate, which each throttling step halves.
 const BYTES_A_SECOND: u64 = 128 << 20;
-/// Steps at most.
+/// The maximum number of throttling steps.
 const STEPS: u32 = 7;
-/// The longest that one commit waits: well below what a member is given to answer in.
+/// The maximum delay per commit, well below the election timeout.
 const WAIT_MAX: Duration = Duration::from_millis(40);
-/// What commits may owe, at most.
+/// The maximum accumulated delay.
 const OWED_MAX: Duration = Duration::from_secs(1);
 
-/// See the file's header.
+/// The commit throttle.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
-    /// Time that earlier commits should have waited.
+    /// The delay that earlier commits have accrued but not yet served.
     owed: Duration,
 }
 
-/// By how many steps commits are slowed.
+/// Returns the number of throttling steps.
 fn steps(runs: usize, sealed: usize) -> u32 {
     let by_sealed = match sealed {
         0 | 1 => 0,
@@ -36,15 +36,15 @@ fn steps(runs: usize, sealed: usize) -> u32 {
     by_sealed.max(runs.saturating_sub(RUNS_CALM).min(STEPS as usize) as u32)
 }
 
-/// Whether the workers have nothing left to spare for what can wait. Some time before
-/// commits are slowed, so that these alone can be caught up with; not sooner, so that
-/// removals go on under a load that never ends.
+/// Returns whether deferrable work should pause. This triggers shortly before throttling, so that
+/// the workers can catch up with commits, but no earlier, so that removals continue under sustained
+/// load.
 pub(crate) fn is_behind(runs: usize, sealed: usize) -> bool {
     sealed > 0 || runs > RUNS_CALM - 2
 }
 
 impl Pace {
-    /// How long a commit of so many bytes waits.
+    /// Returns the delay for a commit of `bytes` bytes.
     pub(crate) fn wait(&mut self, bytes: u64, runs: usize, sealed: usize) -> Duration {
         let steps = steps(runs, sealed);
         if steps == 0 {
@@ -54,7 +54,7 @@ impl Pace {
         let rate = BYTES_A_SECOND >> steps;
         self.owed += Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / rate);
         self.owed = self.owed.min(OWED_MAX);
-        // What is less is not worth a sleep.
+        // Shorter delays are not worth a sleep.
         if self.owed < Duration::from_millis(1) {
             return Duration::ZERO;
         }

@@ -1,24 +1,24 @@
-//! An ordered map that only grows, for many more writes than scans.
+//! An insert-only ordered map, optimized for many more writes than scans.
 //!
-//! **Why not a `BTreeMap`**: to find a place there, two dozen keys are compared, each of which lies elsewhere in
-//! memory, and to wait for them is most of what a write costs. Here each node has a number for each of its keys:
-//! the eight bytes behind what all of them begin with. Most often these tell which way to go, and one key is looked
-//! at in the end. (Graefe and Larson, "B-tree indexes and CPU caches", ICDE 2001, call it the poor man's
-//! normalized key.)
+//! **Why not a `BTreeMap`**: its lookup compares about two dozen separately allocated keys, and
+//! those cache misses dominate the cost of a write. Here each node stores an integer *head* per
+//! key: the eight bytes after the node's common prefix. The heads usually decide the search, so
+//! only one full key is read. (Graefe and Larson, "B-tree indexes and CPU caches", ICDE 2001, call
+//! this the poor man's normalized key.)
 //!
 //! **Invariants**
-//! - A child has the keys from its own in the row up to that of the next one. The very first key of each level is
-//!   empty.
-//! - All keys that a row may ever have begin with the same `skip` bytes.
-//! - Keys of a row with different heads are in the order of these.
+//! - A child holds the keys from its separator up to the next child's separator. The first
+//!   separator of each level is empty.
+//! - All keys that a row can ever contain share their first `skip` bytes.
+//! - Within a row, keys with different heads are ordered as their heads are.
 
 use bytes::Bytes;
 use std::cmp::Ordering;
 
-/// Most pairs of a row.
+/// Maximum pairs per row.
 const ROW: usize = 32;
 
-/// See the file's header.
+/// An insert-only B+ tree with byte string keys.
 pub(crate) struct Sorted<V> {
     root: Node<V>,
     len: usize,
@@ -29,17 +29,17 @@ enum Node<V> {
     Inner(Row<Box<Node<V>>>),
 }
 
-/// Keys in order, and what belongs to each.
+/// The sorted keys of one node, with their values or children.
 struct Row<T> {
     skip: usize,
-    /// In order, as many as there are pairs: the head of each key, and the place of its pair.
+    /// In key order, each key's head and its position in `pairs`.
     heads: [u64; ROW],
     order: [u8; ROW],
-    /// In the order in which they came, so that none has to move for another.
+    /// In insertion order, so that inserting never moves a pair.
     pairs: Vec<(Bytes, T)>,
 }
 
-/// The eight bytes of a key behind the first `skip`, as a number; zeros where it ends before.
+/// Returns the eight bytes after the first `skip` as an integer, padded with zeros.
 fn head(key: &[u8], skip: usize) -> u64 {
     let rest = key.get(skip..).unwrap_or_default();
     let eight = rest.first_chunk().copied().unwrap_or_else(|| {
@@ -50,13 +50,13 @@ fn head(key: &[u8], skip: usize) -> u64 {
     u64::from_be_bytes(eight)
 }
 
-/// How many bytes two keys begin with.
+/// Returns the length of the common prefix of two keys.
 fn common(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
 impl<T> Row<T> {
-    /// Of pairs that are in order.
+    /// Creates a row from sorted pairs.
     fn new(pairs: Vec<(Bytes, T)>) -> Row<T> {
         let order = std::array::from_fn(|at| at as u8);
         let mut row = Row { skip: 0, heads: [0; ROW], order, pairs };
@@ -80,7 +80,7 @@ impl<T> Row<T> {
         self.order[..self.len()].iter().map(|at| &self.pairs[usize::from(*at)])
     }
 
-    /// From now on all of its keys begin with the same `skip` bytes.
+    /// Sets the common prefix length and recomputes the heads.
     fn fit(&mut self, skip: usize) {
         self.skip = skip;
         for at in 0..self.len() {
@@ -88,7 +88,7 @@ impl<T> Row<T> {
         }
     }
 
-    /// Where a key is, or where it belongs.
+    /// Returns the key's position, or its insertion point as the error.
     fn find(&self, key: &[u8]) -> Result<usize, usize> {
         let (head, heads) = (head(key, self.skip), &self.heads[..self.len()]);
         let mut from = heads.partition_point(|other| *other < head);
@@ -104,12 +104,12 @@ impl<T> Row<T> {
         Err(from)
     }
 
-    /// How many keys are below this one.
+    /// Returns the number of keys less than `key`.
     fn below(&self, key: &[u8]) -> usize {
         self.find(key).unwrap_or_else(|at| at)
     }
 
-    /// The last key that is not above this one; there is one.
+    /// Returns the position of the last key not greater than `key`, which must exist.
     fn child(&self, key: &[u8]) -> usize {
         self.find(key).unwrap_or_else(|behind| behind.saturating_sub(1))
     }
@@ -122,7 +122,7 @@ impl<T> Row<T> {
         self.pairs.push((key, item));
     }
 
-    /// Takes the pairs from there on away.
+    /// Splits off the pairs from position `at` on.
     fn split_off(&mut self, at: usize) -> Row<T> {
         let mut pairs: Vec<_> = std::mem::take(&mut self.pairs).into_iter().map(Some).collect();
         let mut all =
@@ -168,11 +168,11 @@ impl<V> Node<V> {
 }
 
 impl<V> Row<Box<Node<V>>> {
-    /// Cuts a full child in two, so that there is room for this key.
+    /// Splits a full child to make room for `key`.
     fn split(&mut self, at: usize, key: &[u8]) {
         let next = (at + 1 < self.len()).then(|| self.pair(at + 1).0.clone());
         let (from, child) = &mut self.pairs[usize::from(self.order[at])];
-        // Keys that come in order leave full nodes behind.
+        // For sequential inserts, split at the end so that nodes stay nearly full.
         let in_order = next.is_none() && child.key(ROW - 1) < key;
         let mut upper = child.split_off(if in_order { ROW - 1 } else { ROW / 2 });
         let middle = upper.key(0).clone();
@@ -193,7 +193,7 @@ impl<V> Sorted<V> {
         self.len
     }
 
-    /// The leaf that a key belongs to, and where the next one begins.
+    /// Returns the leaf for `key` and the next leaf's lower bound.
     fn leaf(&self, key: &[u8]) -> (&Row<V>, Option<&Bytes>) {
         let (mut node, mut next) = (&self.root, None);
         loop {
@@ -210,7 +210,8 @@ impl<V> Sorted<V> {
         }
     }
 
-    /// The leaf with the last keys below this one (`None`: of all), and where it begins.
+    /// Returns the leaf with the last keys below `key` (the last leaf for `None`), and its lower
+    /// bound.
     fn leaf_below(&self, key: Option<&[u8]>) -> (&Row<V>, &[u8]) {
         let (mut node, mut from) = (&self.root, &[][..]);
         loop {
@@ -225,13 +226,13 @@ impl<V> Sorted<V> {
         }
     }
 
-    /// The value of a key.
+    /// Returns the value of `key`.
     pub fn get(&self, key: &[u8]) -> Option<&V> {
         let (leaf, _) = self.leaf(key);
         leaf.find(key).ok().map(|at| &leaf.pair(at).1)
     }
 
-    /// Adds a key, or has the value changed that it has; whether it is new.
+    /// Inserts a key, or calls `change` on its existing value. Returns whether the key is new.
     pub fn put(&mut self, key: Bytes, value: V, change: impl FnOnce(&mut V, V)) -> bool {
         if self.root.is_full() {
             let below = std::mem::replace(&mut self.root, Node::Leaf(Row::new(Vec::new())));
@@ -263,7 +264,7 @@ impl<V> Sorted<V> {
         }
     }
 
-    /// The pairs from a key on, or behind it, in order.
+    /// Iterates in ascending order from `from`, excluding `from` itself if `behind` is set.
     pub fn ascend(&self, from: &[u8], behind: bool) -> impl Iterator<Item = &(Bytes, V)> {
         let first = self.leaf(from);
         let before = match first.0.find(from) {
@@ -275,7 +276,7 @@ impl<V> Sorted<V> {
         leaves.flat_map(|(leaf, _)| leaf.pairs()).skip(before)
     }
 
-    /// The pairs below a key (`None`: all), the last one first.
+    /// Iterates in descending order over the keys less than `below`, or over all keys for `None`.
     pub fn descend(&self, below: Option<&[u8]>) -> impl Iterator<Item = &(Bytes, V)> {
         let last = self.leaf_below(below);
         let behind = below.map_or(0, |key| last.0.len() - last.0.below(key));

@@ -1,8 +1,8 @@
-//! The tree's tables at one moment.
+//! A snapshot of the tree's tables.
 //!
-//! **Why they are not read by the tree itself**: it holds its lock while it makes a new list of tables
-//! durable. That takes several syncs, for which everybody who reads would wait on a slow disk,
-//! also the writer, whose thread sends heartbeats.
+//! **Why reads bypass the tree**: it holds its lock during the several syncs that persist a new
+//! table list. On a slow disk, that would block all readers, including the writer, whose thread
+//! sends heartbeats.
 
 use bytes::Bytes;
 use lsm_tree::merge::{BoxedIterator, Merger};
@@ -17,19 +17,19 @@ type Get = dyn Fn(&[u8], SeqNo) -> Found + Send + Sync;
 type Range = dyn Fn(Bytes, Bytes, bool, SeqNo) -> Run + Send + Sync;
 pub(crate) type Run = Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>>>;
 
-/// See the file's header. While it lives, its tables stay on disk.
+/// A snapshot of the tree's tables, which stay on disk while it exists.
 pub(crate) struct Tables {
-    // Functions, since the library gives what they hold no public name.
+    // Closures, because the library does not export the types that they capture.
     get: Box<Get>,
     range: Box<Range>,
     /// Runs in level 0.
     pub runs: usize,
-    /// Bytes of all of them.
+    /// The total size of the tables.
     pub bytes: u64,
 }
 
 impl Tables {
-    /// Those that there are now. It waits for the tree's lock.
+    /// Captures the current tables. Waits for the tree's lock.
     pub fn of(tree: &AnyTree) -> Tables {
         let version = tree.current_version();
         let all = version.clone();
@@ -51,8 +51,8 @@ impl Tables {
                 let bounds = (Bound::Included(from.clone()), Bound::Excluded(to.clone()));
                 let runs = all.iter_levels().flat_map(|level| level.iter()).filter_map(|run| {
                     let (first, last) = run.range_overlap_indexes(&bounds)?;
-                    // To look for the end in a table costs as much as to look for the beginning: whoever reads a
-                    // few pairs never gets there.
+                    // Seeking to the range's end costs as much as seeking to its start, and short
+                    // scans never reach it.
                     let end = if reverse { bounds.1.clone() } else { Bound::Unbounded };
                     let (run, bounds) = (run.clone(), (bounds.0.clone(), end));
                     let pairs = (first..=last).flat_map(move |i| run[i].range(bounds.clone()));
@@ -74,13 +74,12 @@ impl Tables {
         }
     }
 
-    /// The value of a key as a sequence number sees it.
+    /// Returns the value of `key` as of `seqno`.
     pub fn get(&self, key: &[u8], seqno: SeqNo) -> Found {
         (self.get)(key, seqno)
     }
 
-    /// The pairs from one key on and before another as a sequence number sees them, and marks of what
-    /// was removed.
+    /// Iterates over the pairs in `from..to` as of `seqno`, including tombstones.
     pub fn range(&self, from: Bytes, to: Bytes, reverse: bool, seqno: SeqNo) -> Run {
         (self.range)(from, to, reverse, seqno)
     }

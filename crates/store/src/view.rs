@@ -1,4 +1,4 @@
-//! A pinned state of the store on disk.
+//! Point-in-time views of the on-disk store.
 
 use crate::generation::{Generation, Memtables, damage, prefixed};
 use crate::memtable::Memtable;
@@ -9,14 +9,14 @@ use lsm_tree::{InternalValue, SeqNo};
 use std::sync::Arc;
 use synod_mvcc::{Pairs, Read, Space, Steps, StoreError};
 
-/// See the file's header. Cheap to clone; while any clone lives, what it shows
-/// stays on disk.
+/// A point-in-time view of the store. Cheap to clone. Its data stays on disk while any clone
+/// exists.
 #[derive(Clone)]
 pub struct DiskView(Arc<Pinned>);
 
 struct Pinned {
     generation: Arc<Generation>,
-    /// What was not in tables then.
+    /// The memtables at the time of the view.
     memtables: Arc<Memtables>,
     tables: Arc<Tables>,
     seqno: SeqNo,
@@ -29,9 +29,9 @@ impl Drop for Pinned {
 }
 
 impl DiskView {
-    /// Pins what is there now; only the writer may, between batches.
+    /// Pins the current state. Only the writer may call this, between batches.
     pub(crate) fn pin(generation: &Arc<Generation>) -> DiskView {
-        // In this order: a flush beside this adds tables before it takes a memtable off.
+        // The order matters: a concurrent flush adds its tables before it removes the memtable.
         let memtables = generation.memtables();
         let tables = generation.tables();
         let seqno = generation.now();
@@ -40,7 +40,7 @@ impl DiskView {
         DiskView(Arc::new(Pinned { generation, memtables, tables, seqno }))
     }
 
-    /// Newest first.
+    /// Returns the memtables, newest first.
     fn memtables(&self) -> impl DoubleEndedIterator<Item = &Memtable> {
         let Memtables { active, sealed } = &*self.0.memtables;
         sealed.iter().chain([active]).rev().map(|memtable| &**memtable)
@@ -66,11 +66,11 @@ impl DiskView {
     }
 }
 
-/// The longest key that the tree can be asked for.
+/// The longest key that the tree accepts in a lookup.
 const KEY_MAX: usize = u16::MAX as usize;
 
-/// The same bound for all keys that are in the tree, all of which are shorter: what begins with
-/// a long one's first bytes and goes on is behind those bytes and one zero.
+/// Shortens an overlong range bound to a prefix plus a zero byte. The two bounds are equivalent,
+/// because all stored keys are shorter.
 fn bound(key: Bytes) -> Bytes {
     if key.len() <= KEY_MAX {
         return key;
@@ -87,7 +87,7 @@ fn unreadable(e: lsm_tree::Error) -> StoreError {
     }
 }
 
-/// Without the marks of what was removed.
+/// Filters out tombstones, and stops when the `steps` budget is exhausted.
 fn living<'a>(
     mut all: impl Iterator<Item = lsm_tree::Result<InternalValue>> + 'a,
     steps: Option<&'a Steps>,
