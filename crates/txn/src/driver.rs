@@ -1,23 +1,23 @@
-//! One transaction's steps, as a function of what the cells answered.
+//! The two-phase commit coordinator, as a state machine over the cells' responses.
 
 use crate::split::Plan;
 use std::collections::BTreeMap;
 use synod_mvcc::{Command, Error, Op, OpResult, Outcome, Part, PartOutcome, PartStep, TxnId};
 
-/// What a cell answered.
+/// A cell's response to a proposal.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Answered {
-    /// This.
+    /// The command was applied with this outcome.
     Done(Outcome),
-    /// It refused, and nothing was changed.
+    /// The cell refused the command, and nothing was changed.
     Refused(Error),
-    /// It was never agreed on, and will not be.
+    /// The command was not committed and never will be.
     Lost,
-    /// It may or may not be done yet.
+    /// The command may or may not take effect.
     Unknown,
 }
 
-/// What was done.
+/// The result of a committed transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Done {
     /// Whether all comparisons held.
@@ -26,60 +26,61 @@ pub struct Done {
     pub responses: Vec<OpResult>,
 }
 
-/// Why nothing was done, or why nobody knows.
+/// The reason why a transaction failed or its outcome is unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Why {
     /// A cell refused its part.
     Refused(Error),
     /// Other transactions held the keys for too long.
     Locked,
-    /// A cell did not answer in time; nothing was done.
+    /// A cell did not respond in time; nothing was changed.
     TimedOut,
-    /// Others took the driver for dead; nothing was done. Begin anew.
+    /// Recovery presumed the coordinator dead and aborted the transaction; nothing was changed.
+    /// Retry it.
     Overtaken,
-    /// It may or may not have been done, as with any write whose answer is lost.
+    /// The transaction may or may not have committed, as with any write whose response is lost.
     Unknown,
 }
 
-/// What to do next.
+/// The coordinator's next action.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// Have each command agreed on in its cell, all at once; then call [`Driver::next`] with
-    /// the answers in this order.
+    /// Propose each command in its cell concurrently, then call [`Driver::next`] with the responses
+    /// in the same order.
     Propose(Vec<(u32, Command)>),
-    /// Another transaction holds the keys: wait a moment, then go on without answers.
+    /// Another transaction holds the keys. Wait briefly, then continue without responses.
     Wait,
-    /// Tell who asked, then go on without answers: the others have yet to hear.
+    /// Respond to the client, then continue without responses to notify the prepared cells.
     Answer(Result<Done, Why>),
-    /// That was all.
+    /// The transaction is finished.
     End,
 }
 
 enum Stage {
-    /// Cells that are to prepare, the next one last.
+    /// The cells that have yet to prepare, in reverse order.
     Prepare(Vec<u32>),
     Decide,
-    /// The answer to the decision is lost.
+    /// The decision's response was lost, so query the home cell.
     Ask,
     Finish(Option<bool>),
     End,
 }
 
-/// See the file's header.
+/// The two-phase commit coordinator of one transaction.
 pub struct Driver {
     id: TxnId,
     until: u64,
     plan: Plan,
     stage: Stage,
-    /// Cells that may have promised.
+    /// The cells that may have prepared.
     promised: Vec<u32>,
     votes: bool,
     answers: BTreeMap<u32, [Vec<OpResult>; 2]>,
 }
 
 impl Driver {
-    /// Drives a transaction over several cells. `until`: home decides no later, ms of its lease
-    /// clock.
+    /// Creates the coordinator of a multi-cell transaction. `until` is the deadline for the
+    /// decision, in milliseconds of the home cell's lease clock.
     pub fn new(id: TxnId, until: u64, plan: Plan) -> Driver {
         let (votes, answers) = (true, BTreeMap::new());
         let others = plan.parts.keys().copied().skip(1).collect();
@@ -92,7 +93,8 @@ impl Driver {
         Part { id: self.id, home: self.plan.home(), until: self.until, txn }
     }
 
-    /// The next step, given the answers to the last one. `late`: there is no time left to wait.
+    /// Returns the next step, given the responses to the previous one. `late` means that there is
+    /// no time left to wait for locks.
     pub fn next(&mut self, answers: Vec<Answered>, late: bool) -> Step {
         let Some(answer) = answers.into_iter().next() else { return self.ask() };
         match &mut self.stage {
@@ -111,7 +113,7 @@ impl Driver {
                     Answered::Refused(why) => self.abort(Why::Refused(why)),
                     Answered::Lost | Answered::Done(_) => self.abort(Why::TimedOut),
                     Answered::Unknown => {
-                        // What is agreed on after all finds nobody who does it.
+                        // The prepare may still commit, so this cell must also receive the abort.
                         self.promised.push(cell);
                         self.abort(Why::TimedOut)
                     }
@@ -138,7 +140,8 @@ impl Driver {
                 Answered::Done(Outcome::Part(PartOutcome::Decided(None, _))) => {
                     self.abort(Why::Overtaken)
                 }
-                // The leaders of the others will ask until they know.
+                // The other cells' leaders keep querying the home cell until they learn the
+                // outcome.
                 _ => self.end(Err(Why::Unknown)),
             },
             Stage::Finish(_) | Stage::End => {
@@ -148,7 +151,7 @@ impl Driver {
         }
     }
 
-    /// What the present stage asks of the cells.
+    /// Returns the proposals for the current stage.
     fn ask(&mut self) -> Step {
         let home = self.plan.home();
         match &self.stage {
@@ -193,7 +196,7 @@ impl Driver {
         Step::Answer(answer)
     }
 
-    /// It was decided; `own`: what home's part answered, if that is known.
+    /// Handles a commit decision. `own` holds the home cell's results, if known.
     fn commit(&mut self, succeeded: bool, own: Option<Vec<OpResult>>) -> Step {
         self.stage = Stage::Finish(Some(succeeded));
         let home = self.plan.home();
@@ -212,7 +215,7 @@ impl Driver {
     }
 }
 
-/// The answers of operations that have nothing to tell.
+/// Reconstructs the results if all operations are puts that return no data.
 fn plain(ops: &[Op]) -> Option<Vec<OpResult>> {
     let answer = |op: &Op| match op {
         Op::Put(put) if !put.prev_kv => Some(OpResult::Put(None)),

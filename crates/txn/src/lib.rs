@@ -1,20 +1,22 @@
-//! Transactions over several cells: which cell does what, and the steps until all have done it
-//! or none has.
+//! Atomic transactions across cells: splits a transaction by cell and coordinates its two-phase
+//! commit.
 //!
-//! Every cell but one prepares: it compares, locks and promises. Then the one with the lowest
-//! number, called home, compares its own part, does it and decides for all, in one entry of its
-//! log: that is the commit, and nobody can lose it. Then the others do theirs and unlock.
+//! Every cell except one prepares: it evaluates its comparisons, locks its keys and votes. The
+//! lowest-numbered cell, called *home*, then evaluates and applies its own part and records the
+//! decision, all in one log entry. That entry is the durable commit point. The other cells then
+//! apply their parts and unlock.
 //!
-//! **Why a crate**: whoever drives a transaction can die between any two steps, so these are a
-//! function of what was answered, played with random delays and deaths in `tests/it`.
+//! **Why a crate**: the coordinator ([`Driver`]) can crash between any two steps. The steps are
+//! therefore a pure function of the responses, which `tests/it` runs with random delays and
+//! crashes.
 //!
 //! **Invariants**
-//! - Who waits for a lock holds locks in cells of higher numbers only, so nobody waits in a
-//!   circle.
-//! - Only the driver asks home to decide, and once. Whoever finds a part without its driver asks
-//!   home what was decided; if nothing was, that is an abort from then on.
+//! - A transaction that waits for a lock holds locks only in higher-numbered cells, so there are no
+//!   deadlocks.
+//! - Only the coordinator asks home to decide, and only once. A leader that finds an orphaned part
+//!   queries home for the decision. If there is none, the transaction is permanently aborted.
 //!
-//! **Must not know**: clocks, how a cell agrees, protobuf.
+//! **Must not know**: clocks, the cells' consensus protocol, protobuf.
 
 mod driver;
 mod look;
@@ -26,8 +28,8 @@ pub use look::{Seen, answer, was_at_once};
 pub use orphans::{Orphans, finished, needless, settle};
 pub use split::{CELLS_PER_TXN, Plan, SplitError, split};
 
-/// The metadata of the refusal when etcd's `Txn` lies in several cells: a client that sees it can
-/// run the same by `synod.v1.Transaction`.
+/// The metadata key on the error for an etcd `Txn` that spans several cells. A client that sees it
+/// can retry with `synod.v1.Transaction`.
 pub const OVER_CELLS_HEADER: &str = "synod-cells";
-/// The metadata that names the cell for which a call is, whatever its keys.
+/// The metadata key that routes a call to a specific cell, regardless of its keys.
 pub const CELL_HEADER: &str = "synod-cell";

@@ -1,5 +1,5 @@
-//! A transaction that only reads: nothing is agreed on for it. What two looks at all cells find alike
-//! was so in all of them at once, between the looks.
+//! Read-only transactions, which write no log entries. All cells are read twice. If both rounds
+//! match, the results held in all cells simultaneously between the rounds.
 
 use crate::driver::Done;
 use crate::split::Plan;
@@ -7,18 +7,18 @@ use std::collections::BTreeMap;
 use synod_base::planted;
 use synod_mvcc::{Error, Op, OpResult, Published, StoreError, TxnRequest, TxnResult, View};
 
-/// What one cell has to tell.
+/// The result of reading one cell.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Seen {
     holds: bool,
-    /// The answers if all comparisons hold, and else.
+    /// The results of the success branch and of the failure branch.
     answers: [Vec<OpResult>; 2],
     revision: i64,
 }
 
 impl Seen {
-    /// A look at a cell. Its member must know all that was agreed on before the look, and no
-    /// transaction may hold the keys.
+    /// Reads one cell's part. The member must have applied everything committed before the read,
+    /// and no transaction may hold the keys.
     pub fn look<V: View>(
         published: &Published<V>,
         part: &TxnRequest,
@@ -40,12 +40,12 @@ impl Seen {
         Ok(Ok(Seen { holds, answers, revision: published.revision() }))
     }
 
-    /// Whether nothing that was asked for changed from this look to the next, meanwhile neither.
+    /// Returns whether the data was unchanged throughout the time between this read and `next`.
     fn is_still(&self, next: &Seen, part: &TxnRequest) -> bool {
         let ops = part.success.iter().chain(&part.failure);
         let mut asked = ops.zip(self.answers.iter().flatten());
-        // Keys that are there tell by their revisions whether they were touched. An absent one, a
-        // range or a comparison could have changed and changed back.
+        // The revisions of existing keys reveal any change. An absent key, a range or a comparison
+        // could have changed and changed back.
         let tells = part.compare.is_empty()
             && asked.all(|(op, answer)| match (op, answer) {
                 (Op::Range(one), OpResult::Range(found)) => {
@@ -57,7 +57,7 @@ impl Seen {
     }
 }
 
-/// Whether what was seen first in all cells was still so when they were looked at again.
+/// Returns whether the second round of reads confirms the first in every cell.
 pub fn was_at_once(plan: &Plan, first: &BTreeMap<u32, Seen>, again: &BTreeMap<u32, Seen>) -> bool {
     planted("txn: no second look")
         || first.iter().all(|(cell, seen)| {
@@ -66,7 +66,7 @@ pub fn was_at_once(plan: &Plan, first: &BTreeMap<u32, Seen>, again: &BTreeMap<u3
         })
 }
 
-/// The answer to all of it, from what was so in all cells at once.
+/// Combines a consistent set of reads into the transaction's result.
 pub fn answer(plan: &Plan, seen: BTreeMap<u32, Seen>) -> Option<Done> {
     let succeeded = seen.values().all(|seen| seen.holds);
     let answers = seen.into_iter().map(|(cell, seen)| {

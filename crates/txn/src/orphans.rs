@@ -1,17 +1,18 @@
-//! Parts whose driver is gone: the leader of their cell asks home what was decided.
+//! Recovers prepared parts whose coordinator is gone. The cell's leader queries the home cell for
+//! the decision.
 
 use std::collections::BTreeMap;
 use synod_mvcc::{Command, Decision, Outcome, Part, PartOutcome, PartStep, Parts, TxnId};
 
-/// A part is left to its driver for so long, ms.
+/// The time after which a prepared part counts as orphaned.
 const LEFT_ALONE_MS: u64 = 500;
 
-/// When the leader of a cell saw each of its parts first.
+/// The time at which the cell's leader first saw each prepared part.
 #[derive(Default, Debug)]
 pub struct Orphans(BTreeMap<TxnId, u64>);
 
 impl Orphans {
-    /// The parts that have waited for long at `now`, ms of any clock that only grows.
+    /// Returns the parts that count as orphaned at `now`, in milliseconds of any monotonic clock.
     pub fn look(&mut self, parts: &Parts, now: u64) -> Vec<Part> {
         self.0.retain(|id, _| parts.prepared().contains_key(id));
         let mut due = Vec::new();
@@ -23,30 +24,32 @@ impl Orphans {
         due
     }
 
-    /// Begins anew: another member led meanwhile.
+    /// Resets the timers, after another member has been the leader.
     pub fn clear(&mut self) {
         self.0.clear();
     }
 }
 
-/// What to ask the part's home.
+/// Returns the command that queries the part's home cell for the decision.
 pub fn settle(part: &Part) -> Command {
     Command::Part(PartStep::Settle { id: part.id, until: part.until, clock: 0 })
 }
 
-/// What the part's cell does when home has answered; nothing if that was no answer.
+/// Returns the command that finishes the part according to the home cell's response, or `None` if
+/// the response holds no decision.
 pub fn finished(part: &Part, answer: &Outcome) -> Option<Command> {
     let done = match answer {
         Outcome::Part(PartOutcome::Decided(done, _)) => *done,
-        // A commit is not forgotten before every part of it is done, and this one is not.
+        // A commit is remembered until all its parts have finished. This part has not, so the
+        // transaction aborted.
         Outcome::Part(PartOutcome::Forgotten) => None,
         _ => return None,
     };
     Some(Command::Part(PartStep::Finish { id: part.id, done }))
 }
 
-/// Forgets the decisions of a cell that nobody will ask for. `clock`: its lease clock;
-/// `is_done`: whether another cell holds no part of that transaction any more.
+/// Returns a command that garbage-collects a cell's obsolete decisions, if any. `clock` is the
+/// cell's lease clock. `is_done` tells whether another cell has finished its part of a transaction.
 pub fn needless(
     decided: &BTreeMap<TxnId, Decision>,
     clock: u64,

@@ -1,31 +1,31 @@
-//! A transaction, taken apart by cells.
+//! Splits a transaction into one part per cell.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use synod_mvcc::{Cells, KeyRange, Lies, Op, OpResult, TxnRequest};
 
-/// Most cells in one transaction.
+/// The maximum number of cells in one transaction.
 pub const CELLS_PER_TXN: usize = 8;
 
-/// What each cell has to do, and how its answers are put together again.
+/// A transaction's parts, and the order in which to combine their results.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plan {
-    /// By cell; there is at least one.
+    /// The part of each cell. There is at least one.
     pub parts: BTreeMap<u32, TxnRequest>,
-    /// The cell of each operation, if the comparisons hold and else.
+    /// The cell of each operation in the success branch and in the failure branch.
     places: [Vec<u32>; 2],
 }
 
-/// Why a transaction cannot be taken apart.
+/// The reason why a transaction cannot be split.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SplitError {
-    /// A range, or a nested transaction, lies in several cells itself.
+    /// A single range or nested transaction spans several cells.
     Over(KeyRange, Vec<u32>),
-    /// It needs so many cells.
+    /// The transaction spans this many cells, which exceeds the limit.
     Cells(usize),
-    /// It reads an old revision: those of several cells do not belong together.
+    /// The transaction reads a past revision, but different cells' revisions are unrelated.
     Past,
-    /// It reads or deletes what it writes before.
+    /// The transaction reads or deletes a key that it wrote earlier.
     OwnWrites(KeyRange),
 }
 
@@ -54,7 +54,7 @@ impl fmt::Display for SplitError {
     }
 }
 
-/// Takes a transaction apart.
+/// Splits a transaction by cell.
 pub fn split(txn: &TxnRequest, cells: &Cells) -> Result<Plan, SplitError> {
     let one = |range: &KeyRange| match cells.lies(range) {
         Lies::In(cell) => Ok(cell),
@@ -74,7 +74,7 @@ pub fn split(txn: &TxnRequest, cells: &Cells) -> Result<Plan, SplitError> {
                     return Err(SplitError::Over(range, cell.into_iter().chain([its]).collect()));
                 }
             }
-            // An empty nested transaction is nobody's: home has it.
+            // An empty nested transaction has no keys, so assign it to the first cell.
             let cell = cell.unwrap_or(synod_mvcc::FIRST_CELL);
             plan.places[n].push(cell);
             let part = plan.parts.entry(cell).or_default();
@@ -92,7 +92,7 @@ pub fn split(txn: &TxnRequest, cells: &Cells) -> Result<Plan, SplitError> {
     Ok(plan)
 }
 
-/// What an operation may touch, and whether it writes it.
+/// Returns the ranges that an operation may access, and whether it writes each.
 fn ranges(op: &Op) -> Vec<(KeyRange, bool)> {
     match op {
         Op::Range(req) => vec![(req.range.clone(), false)],
@@ -113,7 +113,8 @@ fn reads_past(op: &Op) -> bool {
     }
 }
 
-/// What a cell promises to answer it finds before anything is written.
+/// Rejects reads of past revisions and of the transaction's own writes, because a cell computes its
+/// results at prepare time, before any write.
 fn check_reads(ops: &[Op]) -> Result<(), SplitError> {
     let mut written: Vec<KeyRange> = Vec::new();
     for op in ops {
@@ -133,12 +134,12 @@ fn check_reads(ops: &[Op]) -> Result<(), SplitError> {
 }
 
 impl Plan {
-    /// The cell that decides.
+    /// Returns the home cell, which records the decision.
     pub fn home(&self) -> u32 {
         self.parts.keys().next().copied().unwrap_or(synod_mvcc::FIRST_CELL)
     }
 
-    /// Puts the cells' answers in the order of the request.
+    /// Combines the cells' results in request order.
     pub fn join(
         &self,
         succeeded: bool,
