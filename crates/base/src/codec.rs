@@ -1,14 +1,14 @@
-//! The byte codec of our own formats: little-endian fixed integers, LEB128
-//! varints, and length-prefixed byte strings. A reader shares the buffer it
-//! reads from (no copy) and never allocates more than it was given.
+//! The binary codec for Synod's own formats: little-endian fixed integers, LEB128 varints and
+//! length-prefixed byte strings. A reader shares its buffer without copying, and never allocates
+//! more than the input's size.
 
 use bytes::{Buf, BufMut, Bytes};
 use std::fmt;
 
-/// Why bytes could not be read: what was wanted and at which offset.
+/// A decoding error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Malformed {
-    /// What was being read.
+    /// The name of the item being read.
     pub what: &'static str,
     /// Offset from the start of the buffer.
     pub at: usize,
@@ -31,13 +31,13 @@ pub fn put_varint(out: &mut Vec<u8>, mut v: u64) {
     out.push(v as u8);
 }
 
-/// Appends `bytes` with its length before it.
+/// Appends `bytes` with a length prefix.
 pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
     out.put_slice(bytes);
 }
 
-/// Reads what the `put_*` functions wrote.
+/// A decoder for the output of the `put_*` functions.
 #[derive(Clone, Debug)]
 pub struct Reader {
     rest: Bytes,
@@ -45,7 +45,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Reads from the start of `bytes`.
+    /// Creates a reader at the start of `bytes`.
     pub fn new(bytes: Bytes) -> Reader {
         let total = bytes.len();
         Reader { rest: bytes, total }
@@ -55,17 +55,17 @@ impl Reader {
         Err(Malformed { what, at: self.total - self.rest.len() })
     }
 
-    /// Bytes that are left.
+    /// Returns the number of unread bytes.
     pub fn remaining(&self) -> usize {
         self.rest.len()
     }
 
-    /// Whether all was read.
+    /// Returns whether all bytes have been read.
     pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
-    /// One byte.
+    /// Reads one byte.
     pub fn u8(&mut self, what: &'static str) -> Result<u8, Malformed> {
         if self.rest.is_empty() {
             return self.bad(what);
@@ -73,7 +73,7 @@ impl Reader {
         Ok(self.rest.get_u8())
     }
 
-    /// A fixed 32-bit integer.
+    /// Reads a little-endian `u32`.
     pub fn u32(&mut self, what: &'static str) -> Result<u32, Malformed> {
         if self.rest.len() < 4 {
             return self.bad(what);
@@ -81,7 +81,7 @@ impl Reader {
         Ok(self.rest.get_u32_le())
     }
 
-    /// A fixed 64-bit integer.
+    /// Reads a little-endian `u64`.
     pub fn u64(&mut self, what: &'static str) -> Result<u64, Malformed> {
         if self.rest.len() < 8 {
             return self.bad(what);
@@ -89,7 +89,7 @@ impl Reader {
         Ok(self.rest.get_u64_le())
     }
 
-    /// A varint; one that does not fit 64 bits is malformed.
+    /// Reads a varint. Fails if it overflows 64 bits.
     pub fn varint(&mut self, what: &'static str) -> Result<u64, Malformed> {
         let mut v = 0u64;
         for (i, &b) in self.rest.iter().take(10).enumerate() {
@@ -105,7 +105,7 @@ impl Reader {
         self.bad(what)
     }
 
-    /// A length-prefixed byte string, sharing the buffer.
+    /// Reads a length-prefixed byte string without copying.
     pub fn bytes(&mut self, what: &'static str) -> Result<Bytes, Malformed> {
         let len = self.varint(what)?;
         if len > self.rest.len() as u64 {
@@ -114,14 +114,14 @@ impl Reader {
         Ok(self.rest.split_to(len as usize))
     }
 
-    /// A length-prefixed UTF-8 string.
+    /// Reads a length-prefixed UTF-8 string.
     pub fn string(&mut self, what: &'static str) -> Result<String, Malformed> {
         let b = self.bytes(what)?;
         String::from_utf8(b.to_vec()).or_else(|_| self.bad(what))
     }
 
-    /// A count of items of at least one byte each: never more than what is
-    /// left, so that it can size an allocation.
+    /// Reads a count of items of at least one byte each. Fails if it exceeds the remaining bytes,
+    /// so it is safe for sizing an allocation.
     pub fn count(&mut self, what: &'static str) -> Result<usize, Malformed> {
         let n = self.varint(what)?;
         if n > self.rest.len() as u64 {
@@ -130,12 +130,12 @@ impl Reader {
         Ok(n as usize)
     }
 
-    /// Everything that is left.
+    /// Returns the unread bytes.
     pub fn rest(self) -> Bytes {
         self.rest
     }
 
-    /// Fails unless all was read.
+    /// Fails if any bytes are unread.
     pub fn end(self, what: &'static str) -> Result<(), Malformed> {
         if self.rest.is_empty() { Ok(()) } else { self.bad(what) }
     }

@@ -1,15 +1,14 @@
 use std::fmt;
 
-/// A member of a cluster. Clients see the same number as etcd's member id.
-/// Zero is nobody: it never names a member.
+/// The ID of a cluster member, which clients see as etcd's member ID. Zero is never a valid ID.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
 
 impl NodeId {
-    /// The id that names nobody (etcd's wire uses 0 for "no leader").
+    /// The absent ID. etcd's protocol uses 0 for "no leader".
     pub const NONE: NodeId = NodeId(0);
 
-    /// Whether this names a member.
+    /// Returns whether this ID names a member.
     pub fn is_some(self) -> bool {
         self.0 != 0
     }
@@ -27,22 +26,22 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// A replicated group with a keyspace and revisions of its own (Chubby's word).
+/// The ID of a cell (Chubby's term): a replicated group with its own keyspace and revisions.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct CellId(pub u32);
 
-/// Monotonic time in milliseconds since an arbitrary start of the process.
-/// Only differences mean anything; two nodes' ticks cannot be compared.
+/// Monotonic time in milliseconds since an arbitrary per-process origin. Only differences are
+/// meaningful, and ticks of different nodes are not comparable.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Tick(pub u64);
 
 impl Tick {
-    /// Milliseconds from `earlier` to `self`, 0 if `earlier` is later.
+    /// Returns the milliseconds from `earlier` to `self`, or 0 if `earlier` is later.
     pub fn since(self, earlier: Tick) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// The moment `ms` milliseconds after this one.
+    /// Returns the time `ms` milliseconds later.
     pub fn plus(self, ms: u64) -> Tick {
         Tick(self.0.saturating_add(ms))
     }

@@ -1,11 +1,10 @@
-//! What every other layer shares: identities, ticks, seeded randomness,
-//! checksums, the byte codec of our own formats, and texts that people write.
+//! Utilities shared by all layers: IDs, ticks, seeded randomness, checksums, the binary codec, and
+//! helpers for user-written text files.
 //!
-//! **Why a crate**: the pure layers may see this and nothing else of the world.
+//! **Why a crate**: the pure layers can depend on it without gaining access to I/O.
 //!
-//! **Invariants**: nothing here reads a clock, a file, a socket or the
-//! operating system's entropy; the same inputs give the same outputs on every
-//! machine.
+//! **Invariants**: nothing here reads a clock, a file, a socket or the operating system's entropy;
+//! the same inputs give the same outputs on every machine.
 //!
 //! **Must not know**: any other crate of the workspace.
 

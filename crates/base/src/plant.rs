@@ -1,5 +1,5 @@
-//! Bugs planted on purpose, to show that the simulator's checkers find them.
-//! Without the feature `planted` none is compiled in.
+//! Deliberately injected bugs, which verify that the simulator's checkers detect them. They are
+//! compiled in only with the `planted` feature.
 
 #[cfg(feature = "planted")]
 mod on {
@@ -9,12 +9,12 @@ mod on {
         static BUG: Cell<&'static str> = const { Cell::new("") };
     }
 
-    /// From now on this thread has that bug (empty: none).
+    /// Enables the named bug on this thread. An empty name disables it.
     pub fn plant(bug: &'static str) {
         BUG.set(bug);
     }
 
-    /// Whether this thread has that bug.
+    /// Returns whether the named bug is enabled on this thread.
     pub fn planted(bug: &str) -> bool {
         BUG.get() == bug
     }
@@ -23,7 +23,7 @@ mod on {
 #[cfg(feature = "planted")]
 pub use on::{plant, planted};
 
-/// Whether a bug is planted: never, without the feature.
+/// Always returns false, because the `planted` feature is disabled.
 #[cfg(not(feature = "planted"))]
 #[inline(always)]
 pub const fn planted(_bug: &str) -> bool {

@@ -1,11 +1,11 @@
 use crc_fast::{CrcAlgorithm, Digest, checksum};
 
-/// CRC-32C (Castagnoli, iSCSI) of `bytes`.
+/// Returns the CRC-32C (Castagnoli, iSCSI) of `bytes`.
 pub fn crc32c(bytes: &[u8]) -> u32 {
     checksum(CrcAlgorithm::Crc32Iscsi, bytes) as u32
 }
 
-/// CRC-32C over several pieces as if they were one.
+/// Returns the CRC-32C of the concatenated pieces.
 pub fn crc32c_append(pieces: &[&[u8]]) -> u32 {
     let mut digest = Digest::new(CrcAlgorithm::Crc32Iscsi);
     for piece in pieces {
@@ -14,7 +14,7 @@ pub fn crc32c_append(pieces: &[&[u8]]) -> u32 {
     digest.finalize() as u32
 }
 
-/// A 64-bit name for the pieces, in this order: for ids, not for security.
+/// Returns an order-sensitive 64-bit hash of the pieces. Suitable for IDs, but not cryptographic.
 pub fn hash64(pieces: &[&[u8]]) -> u64 {
     let mut digest = Digest::new(CrcAlgorithm::Crc64Nvme);
     for piece in pieces {

@@ -1,7 +1,7 @@
-//! Texts that people write: how a file of them was saved, and why something in it does not fit.
+//! Encoding detection and readable parse errors for user-written text files.
 
-/// The text of a file: UTF-8 with or without a byte-order mark, or UTF-16 with one. The error
-/// names what to do.
+/// Decodes a file as UTF-8 with an optional byte-order mark, or as UTF-16 with one. The error tells
+/// the user how to fix the file.
 pub fn text_of(bytes: &[u8]) -> Result<String, String> {
     let wide = |read: fn([u8; 2]) -> u16| {
         let units = bytes[2..].chunks_exact(2).map(|pair| read([pair[0], pair[1]]));
@@ -11,7 +11,7 @@ pub fn text_of(bytes: &[u8]) -> Result<String, String> {
     match bytes {
         [0xff, 0xfe, ..] => wide(u16::from_le_bytes),
         [0xfe, 0xff, ..] => wide(u16::from_be_bytes),
-        // A text has none. In UTF-16 every other byte of plain letters is one.
+        // Text contains no zero bytes, but in UTF-16 every other byte of ASCII text is zero.
         _ if bytes.contains(&0) => {
             Err("it has zero bytes, as UTF-16 without its mark has: save it as UTF-8".into())
         }
@@ -26,8 +26,8 @@ pub fn text_of(bytes: &[u8]) -> Result<String, String> {
     }
 }
 
-/// Why a value or a name in a file does not fit, in plain words, from what serde says of it. What
-/// stands there is not repeated: it may be secret. `None`: the text itself is broken.
+/// Rewrites a serde error about a field or value in plain language. Omits string values, which may
+/// be secret. Returns `None` for other errors, such as syntax errors.
 pub fn misfit(told: &str) -> Option<String> {
     let quoted = |text: &str| text.split('`').nth(1).map(str::to_owned);
     if let Some(names) = told.strip_prefix("unknown field ") {
@@ -46,7 +46,7 @@ pub fn misfit(told: &str) -> Option<String> {
     Some(format!("{} is expected here, not {}", kind(wanted), kind(found)))
 }
 
-/// A kind of value, from a parser's name for it.
+/// Translates a parser's name for a type into plain language.
 pub fn kind(name: &str) -> String {
     let plain = match name {
         "u8" => "a whole number from 0 to 255",
@@ -64,17 +64,17 @@ pub fn kind(name: &str) -> String {
         _ if name.contains("string") || name.contains("scalar") => "a text",
         _ => name,
     };
-    // A number or a truth stands behind its kind.
+    // serde quotes a number or boolean in backticks after its type. Show that value instead.
     name.split('`').nth(1).filter(|_| !name.starts_with("string")).unwrap_or(plain).to_owned()
 }
 
-/// The name that was likely meant: at most two letters more, less or others make it of this one.
+/// Returns the closest known name within an edit distance of two.
 fn nearest<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let (changes, known) = known.map(|known| (distance(name, known), known)).min()?;
     (changes <= 2 && changes < name.chars().count()).then_some(known)
 }
 
-/// How many letters have to be added, taken away or replaced.
+/// Returns the Levenshtein distance between two strings.
 fn distance(from: &str, to: &str) -> usize {
     let to: Vec<char> = to.chars().collect();
     let mut row: Vec<usize> = (0..=to.len()).collect();
