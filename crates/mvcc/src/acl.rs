@@ -1,9 +1,9 @@
-//! Who may do what with a node of ZooKeeper's tree.
+//! ZooKeeper access control lists (ACLs).
 //!
 //! | key | value |
 //! |---|---|
-//! | `synod/znode/a/PATH` | the node's ACL and how often it changed, unless it was always open to all |
-//! | `synod/znode/i/ID` | by which ids a session's client is known; bound to its lease |
+//! | `synod/znode/a/PATH` | the znode's ACL and ACL version; absent if it has always been open to all |
+//! | `synod/znode/i/ID` | a session's authenticated identities; attached to its lease |
 
 use bytes::Bytes;
 use core::net::IpAddr;
@@ -14,58 +14,58 @@ const IDS: &[u8] = b"synod/znode/i/";
 
 /// ZooKeeper's permissions.
 pub mod perms {
-    /// To read the data, and the names of the children.
+    /// Read the data and list the children.
     pub const READ: i32 = 1;
-    /// To write the data.
+    /// Write the data.
     pub const WRITE: i32 = 2;
-    /// To make children.
+    /// Create children.
     pub const CREATE: i32 = 4;
-    /// To delete children.
+    /// Delete children.
     pub const DELETE: i32 = 8;
-    /// To change the ACL.
+    /// Change the ACL.
     pub const ADMIN: i32 = 16;
-    /// All of them.
+    /// All permissions.
     pub const ALL: i32 = 31;
 }
 
-/// By which somebody is known, as ZooKeeper writes it: `digest` and `name:hash`, say.
+/// An identity in ZooKeeper's notation, such as scheme `digest` with ID `name:hash`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AuthId {
-    /// The kind of id.
+    /// The authentication scheme.
     pub scheme: Bytes,
-    /// What it is.
+    /// The identity within the scheme.
     pub id: Bytes,
 }
 
 impl AuthId {
-    /// Whoever has this one may do everything.
+    /// The superuser, who bypasses all ACLs.
     pub const SUPER: AuthId =
         AuthId { scheme: Bytes::from_static(b"super"), id: Bytes::from_static(b"") };
-    /// All have this one.
+    /// The identity that matches every client.
     pub const ANYONE: AuthId =
         AuthId { scheme: Bytes::from_static(b"world"), id: Bytes::from_static(b"anyone") };
 
-    /// Whether an entry for this id is for whoever is known by that one.
+    /// Returns whether an ACL entry for this identity applies to `known`.
     fn covers(&self, known: &AuthId) -> bool {
         self == known || self.scheme == "ip" && known.scheme == "ip" && is_in(&known.id, &self.id)
     }
 }
 
-/// Part of an ACL: whom it gives what.
+/// An ACL entry, which grants permissions to an identity.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AclEntry {
-    /// Some of [`perms`].
+    /// A bit mask of [`perms`].
     pub perms: i32,
-    /// Whom.
+    /// The grantee.
     pub to: AuthId,
 }
 
-/// A node's ACL. An empty one is open to all.
+/// A znode's ACL. An empty ACL is open to all.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Acl(pub Vec<AclEntry>);
 
 impl Acl {
-    /// Whether it lets somebody with these ids do one of these things.
+    /// Returns whether a client with `ids` has at least one of `perms`.
     pub fn allows(&self, ids: &[AuthId], perms: i32) -> bool {
         let has = |to: &AuthId| *to == AuthId::ANYONE || ids.iter().any(|known| to.covers(known));
         self.0.is_empty()
@@ -73,7 +73,7 @@ impl Acl {
             || self.0.iter().any(|entry| entry.perms & perms != 0 && has(&entry.to))
     }
 
-    /// Its entries, as ZooKeeper tells them.
+    /// Returns the entries as ZooKeeper reports them.
     pub fn entries(&self) -> Vec<AclEntry> {
         match self.0.is_empty() {
             true => vec![AclEntry { perms: perms::ALL, to: AuthId::ANYONE }],
@@ -82,7 +82,7 @@ impl Acl {
     }
 }
 
-/// An address, or a network as `10.0.0.0/8`.
+/// Parses an IP address or a CIDR block such as `10.0.0.0/8`.
 fn network(text: &[u8]) -> Option<(IpAddr, u32)> {
     let text = std::str::from_utf8(text).ok()?;
     let (address, bits) = match text.split_once('/') {
@@ -95,7 +95,7 @@ fn network(text: &[u8]) -> Option<(IpAddr, u32)> {
     (bits <= most).then_some((address, bits))
 }
 
-/// Whether an ACL may name this address or network.
+/// Returns whether `text` is a valid IP address or CIDR block.
 pub fn is_network(text: &[u8]) -> bool {
     network(text).is_some()
 }
@@ -112,12 +112,12 @@ fn is_in(address: &[u8], range: &[u8]) -> bool {
     width == other && (address ^ range).checked_shr(width - bits).unwrap_or_default() == 0
 }
 
-/// The key of a node's ACL.
+/// Returns the key of a znode's ACL.
 pub fn znode_acl_key(path: &[u8]) -> Bytes {
     [ACLS, path].concat().into()
 }
 
-/// The key of a session's ids.
+/// Returns the key of a session's identities.
 pub fn znode_ids_key(session: i64) -> Bytes {
     [IDS, format!("{session:016x}").as_bytes()].concat().into()
 }
@@ -138,7 +138,7 @@ fn list<T>(
     (0..r.count("length of a list")?).map(|_| one(r)).collect()
 }
 
-/// The value at [`znode_ids_key`].
+/// Encodes the value stored at [`znode_ids_key`].
 pub fn encode_ids(ids: &[AuthId]) -> Bytes {
     let mut out = Vec::new();
     put_varint(&mut out, ids.len() as u64);
@@ -167,9 +167,9 @@ pub(crate) fn acl(r: &mut Reader) -> Result<Acl, Malformed> {
 /// The value at [`znode_acl_key`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KeptAcl {
-    /// How often it was changed.
+    /// The number of ACL changes.
     pub version: i32,
-    /// What it is now.
+    /// The current ACL.
     pub acl: Acl,
 }
 
@@ -181,7 +181,7 @@ impl KeptAcl {
         out.into()
     }
 
-    /// Reads it.
+    /// Decodes the stored value.
     pub fn decode(value: Bytes) -> Result<KeptAcl, Malformed> {
         let mut r = Reader::new(value);
         Ok(KeptAcl { version: r.varint("version")? as u32 as i32, acl: acl(&mut r)? })

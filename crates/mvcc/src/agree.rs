@@ -1,7 +1,7 @@
-//! The steps of transactions over several cells, applied to one of them.
+//! Applies the two-phase commit steps of cross-cell transactions to one cell.
 //!
-//! **Invariant**: what was promised can be done. Its keys are locked, its leases kept, and
-//! neither alarms nor a compaction stand in its way.
+//! **Invariant**: a prepared part can always commit. Its keys are locked, its leases are pinned,
+//! and neither alarms nor compaction can block it.
 
 use crate::decide::{branch, chosen};
 use crate::parts::{
@@ -14,12 +14,12 @@ use crate::types::*;
 use std::sync::Arc;
 use synod_base::planted;
 
-/// Operations that are done whatever is compared.
+/// Wraps operations in an unconditional transaction.
 fn alone(ops: Vec<Op>) -> TxnRequest {
     TxnRequest { success: ops, ..TxnRequest::default() }
 }
 
-/// The operations without their reads, which were answered when they were promised.
+/// Strips the reads, which were already answered in the prepare phase.
 fn writes(ops: &[Op]) -> Vec<Op> {
     let keep = |op: &Op| match op {
         Op::Range(_) => None,
@@ -69,7 +69,7 @@ impl<S: Store> State<S> {
         if self.parts.prepared().len() >= PREPARED_MAX {
             return Ok(Err(Error::TooManyParts));
         }
-        // A number that is known already is nobody's who may go on.
+        // Reject a duplicate transaction ID, as well as a lock conflict.
         if self.parts.prepared().contains_key(&part.id) || self.parts.bars_txn(&part.txn) {
             return Ok(Err(Error::Locked));
         }
@@ -105,7 +105,7 @@ impl<S: Store> State<S> {
             return Ok(Ok(PartOutcome::Decided(decision.done, Vec::new())));
         }
         if self.meta.lease_clock > part.until && !planted("txn: decided after its time") {
-            // Others may have been told that nothing will be done, and that be forgotten.
+            // Participants may have learned of an abort whose record is already gone.
             return Ok(Ok(PartOutcome::Decided(None, Vec::new())));
         }
         if self.parts.bars_txn(&part.txn) {
@@ -160,7 +160,8 @@ impl<S: Store> State<S> {
     }
 }
 
-/// What operations will answer, if nobody else writes and none reads what one before it wrote.
+/// Predicts the results of `ops`, assuming no other writer and no read of an earlier operation's
+/// write.
 fn foresee<V: Read>(at: &At<'_, V>, ops: &[Op]) -> Result<Vec<OpResult>, StoreError> {
     let mut answers = Vec::with_capacity(ops.len());
     for op in ops {

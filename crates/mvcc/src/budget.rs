@@ -19,7 +19,7 @@ const PAIR_OVERHEAD: usize = 128;
 /// Reads of single keys that need no estimate.
 const FREE_KEY_READS: usize = 32;
 
-/// The bytes that have been charged, and their limit.
+/// The bytes charged so far, and their limit.
 pub(crate) struct Budget {
     spent: usize,
     max: usize,
@@ -41,13 +41,13 @@ impl Budget {
 type Puts<'a> = BTreeMap<&'a [u8], &'a [u8]>;
 
 impl TxnRequest {
-    /// Whether it can read much more than one range request can.
+    /// Returns whether the transaction can read much more than a single range request.
     pub fn needs_read_budget(&self) -> bool {
         let (keys, spans) = self.count_reads();
         keys > FREE_KEY_READS || spans > 1
     }
 
-    /// The most reads of single keys, and scans of key spans, that one execution makes.
+    /// Returns the maximum numbers of single-key reads and range scans in one execution.
     fn count_reads(&self) -> (usize, usize) {
         let of_op = |op: &Op| match op {
             Op::Range(req) if req.range.end.is_empty() => (1, 0),
@@ -65,8 +65,9 @@ impl TxnRequest {
 }
 
 impl<V: View> Published<V> {
-    /// Whether a transaction examines at most `max` bytes of this state. Both branches count, because
-    /// the state can change before one is chosen. The estimate itself stops at `max`.
+    /// Returns whether a transaction examines at most `max` bytes of this state. Both branches
+    /// count, because the state can change before one is chosen. The estimate itself stops at
+    /// `max`.
     pub fn reads_within(&self, txn: &TxnRequest, max: usize) -> Result<bool, StoreError> {
         let mut budget = Budget { spent: 0, max };
         charge_txn(&self.at(), txn, &mut Puts::new(), &mut budget)?;

@@ -1,9 +1,10 @@
-//! The directory of cells: which keys the first cell of a cluster has given to others.
+//! The cell directory: the key prefixes that the first cell has delegated to other cells.
 //!
 //! **Invariants**
-//! - Prefixes neither nest nor repeat, so a key is in one cell.
-//! - A number is never given again: what an old cell left behind is not taken for a new one's.
-//! - The first cell had no key below a prefix when it gave that away, and takes none since.
+//! - Prefixes neither nest nor repeat, so each key belongs to one cell.
+//! - Cell numbers are never reused, so a removed cell's leftovers are never mistaken for a new
+//!   cell's data.
+//! - The first cell has no keys under a prefix when it delegates it, and accepts none afterwards.
 
 use crate::parts::{Part, PartStep};
 use crate::records;
@@ -13,57 +14,57 @@ use std::collections::BTreeMap;
 use synod_base::NodeId;
 use synod_base::codec::{Malformed, Reader, put_bytes, put_varint};
 
-/// The number of the cell that a cluster begins with.
+/// The number of a cluster's initial cell.
 pub const FIRST_CELL: u32 = 1;
-/// Most cells beside the first: each has a thread, a journal and heartbeats of its own.
+/// Maximum number of cells besides the first. Each has its own thread, journal and heartbeats.
 pub const CELLS_MAX: usize = 31;
-/// Longest name of a cell, bytes.
+/// Maximum length of a cell name, in bytes.
 pub const CELL_NAME_MAX: usize = 64;
-/// Longest prefix, bytes.
+/// Maximum length of a prefix, in bytes.
 const PREFIX_MAX: usize = 1_024;
-/// What Synod keeps for itself in the first cell.
+/// The prefix of Synod's internal keys in the first cell.
 const RESERVED: &[u8] = b"synod/";
 
-/// One cell beside the first.
+/// The directory entry of a cell other than the first.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct CellInfo {
-    /// Its number, given by the directory.
+    /// The number assigned by the directory.
     pub number: u32,
-    /// Its name.
+    /// The cell's name.
     pub name: String,
-    /// Its keys begin so.
+    /// The key prefix that the cell owns.
     pub prefix: Bytes,
-    /// What it runs: `raft`, `paxos` or `zab`.
+    /// The consensus protocol: `raft`, `paxos` or `zab`.
     pub protocol: String,
-    /// Logical bytes at which writes are refused; 0: no quota.
+    /// The logical size in bytes at which writes are rejected, or 0 for no quota.
     pub quota_bytes: u64,
-    /// It has addresses of its own: each node's for clients, with a port that is so much higher;
-    /// 0: it has none.
+    /// The offset of the cell's dedicated client port from each node's client port, or 0 for no
+    /// dedicated port.
     pub port_offset: u16,
-    /// Its first members, by their numbers in the first cell: whoever lost its disk since has
-    /// another one, and must not found it again.
+    /// The initial members, by their IDs in the first cell. A node that has since lost its disk has
+    /// a new ID and must not bootstrap the cell again.
     pub members: Vec<FirstMember>,
 }
 
-/// A first member of a cell.
+/// An initial member of a cell.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct FirstMember {
-    /// Its number in the first cell.
+    /// The member's ID in the first cell.
     pub id: NodeId,
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Where peers reach it.
+    /// The member's peer URLs.
     pub peer_urls: Vec<String>,
 }
 
 impl CellInfo {
-    /// Its keys.
+    /// Returns the key range that the cell owns.
     pub fn range(&self) -> KeyRange {
         KeyRange { key: self.prefix.clone(), end: end_of(&self.prefix) }
     }
 }
 
-/// The first key behind all that begin so (`\0`: there is none).
+/// Returns the exclusive range end for a prefix, or `\0` if it is unbounded.
 fn end_of(prefix: &[u8]) -> Bytes {
     match prefix.iter().rposition(|b| *b != 0xff) {
         Some(last) => {
@@ -75,18 +76,18 @@ fn end_of(prefix: &[u8]) -> Bytes {
     }
 }
 
-/// A change of the directory.
+/// A change to the cell directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CellsChange {
-    /// A new cell; its number is not looked at.
+    /// Adds a cell. The given number is ignored.
     Add(CellInfo),
-    /// The cell of this name goes, with its keys.
+    /// Removes the named cell and its keys.
     Remove(String),
-    /// In the log of a cell that is to go: it takes no writes any more, or does again.
+    /// Disables or re-enables writes. Applied in the log of a cell that is being removed.
     Close(bool),
-    /// The cell of this name has another quota and other addresses.
+    /// Updates a cell's quota and port offset.
     Set {
-        /// Which.
+        /// The cell's name.
         name: String,
         /// See [`CellInfo::quota_bytes`].
         quota_bytes: u64,
@@ -95,69 +96,69 @@ pub enum CellsChange {
     },
 }
 
-/// Why the directory was not changed.
+/// The reason a directory change was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CellsError {
     /// The name is empty, too long, taken, or has other characters than `a-z`, `0-9` and `-`.
     BadName,
-    /// The prefix is empty, too long, or of Synod's own keys.
+    /// The prefix is empty, too long, or overlaps Synod's internal keys.
     BadPrefix,
-    /// Another cell has keys that begin so.
+    /// The prefix overlaps another cell's prefix.
     PrefixTaken,
-    /// The first cell has keys that begin so.
+    /// The first cell has keys under the prefix.
     PrefixInUse,
-    /// There are as many as there may be.
+    /// The maximum number of cells is reached.
     TooMany,
     /// There is no cell of this name.
     NoCell,
 }
 
-/// See the file's header.
+/// The cell directory, which maps key prefixes to cells.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Cells {
-    /// The number given last; 0: none was.
+    /// The last number assigned, or 0 if none.
     last: u32,
     all: BTreeMap<u32, CellInfo>,
-    /// This cell is to go, and takes no writes.
+    /// Whether this cell is being removed and rejects writes.
     closed: bool,
 }
 
-/// In which cell a range lies.
+/// The location of a key range.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Lies {
-    /// In this one alone.
+    /// Entirely within this cell.
     In(u32),
-    /// In several: their numbers.
+    /// Spread across these cells.
     Over(Vec<u32>),
 }
 
 impl Cells {
-    /// Whether there is only the first cell.
+    /// Returns whether only the first cell exists.
     pub fn is_empty(&self) -> bool {
         self.all.is_empty()
     }
 
-    /// All but the first, by number.
+    /// Iterates over all cells but the first, ordered by number.
     pub fn iter(&self) -> impl Iterator<Item = &CellInfo> {
         self.all.values()
     }
 
-    /// The cell of this number; none for the first.
+    /// Looks up a cell by number. Returns `None` for the first cell.
     pub fn get(&self, number: u32) -> Option<&CellInfo> {
         self.all.get(&number)
     }
 
-    /// Whether this number was given to a cell, be it there or not.
+    /// Returns whether this number was ever assigned, even to a cell that has been removed.
     pub fn was_given(&self, number: u32) -> bool {
         number > FIRST_CELL && number <= self.last
     }
 
-    /// What a cell is called.
+    /// Returns a cell's name.
     pub fn name(&self, number: u32) -> &str {
         self.all.get(&number).map_or("main", |cell| &cell.name)
     }
 
-    /// Where the keys of a range are.
+    /// Returns the cells that hold the keys of a range.
     pub fn lies(&self, range: &KeyRange) -> Lies {
         let mut over = Vec::new();
         for cell in self.all.values() {
@@ -176,13 +177,13 @@ impl Cells {
         Lies::Over(over)
     }
 
-    /// The same of a transaction that only reads.
+    /// Returns whether a read-only transaction touches keys delegated to another cell.
     pub(crate) fn gave_away_some(&self, txn: &TxnRequest) -> bool {
         let away = |range: &KeyRange| self.all.values().any(|cell| cell.range().overlaps(range));
         !self.all.is_empty() && any_range(txn, &away)
     }
 
-    /// Whether the first cell was asked for keys that it gave away.
+    /// Returns whether a command touches delegated keys, or any key of a closed cell.
     pub(crate) fn gave_away(&self, command: &Command) -> bool {
         if self.all.is_empty() && !self.closed {
             return false;
@@ -202,7 +203,7 @@ impl Cells {
         }
     }
 
-    /// Checks a change, and makes it. `in_use` tells whether the first cell has keys in a range.
+    /// Validates and applies a change. `in_use` reports whether the first cell has keys in a range.
     pub(crate) fn change<E>(
         &mut self,
         change: &CellsChange,
@@ -285,7 +286,7 @@ impl Cells {
     }
 }
 
-/// Whether all of `inner` lies in `outer`.
+/// Returns whether `outer` contains all of `inner`.
 fn within(outer: &KeyRange, inner: &KeyRange) -> bool {
     if !records::contains(outer, &inner.key) {
         return false;
@@ -300,7 +301,7 @@ fn within(outer: &KeyRange, inner: &KeyRange) -> bool {
 }
 
 impl KeyRange {
-    /// Whether a key can be in both.
+    /// Returns whether the two ranges intersect.
     pub fn overlaps(&self, other: &KeyRange) -> bool {
         match (records::bounds(self), records::bounds(other)) {
             (None, _) => records::contains(other, &self.key),
@@ -312,7 +313,7 @@ impl KeyRange {
     }
 }
 
-/// Whether something holds for any range that a transaction may touch.
+/// Returns whether `holds` is true for any range that a transaction may touch.
 fn any_range(txn: &TxnRequest, holds: &impl Fn(&KeyRange) -> bool) -> bool {
     txn.compare.iter().any(|compare| holds(&compare.range))
         || txn.success.iter().chain(&txn.failure).any(|op| match op {

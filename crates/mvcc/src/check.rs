@@ -1,27 +1,27 @@
-//! What is checked in a transaction before it is proposed: etcd's rules.
+//! Validates a transaction by etcd's rules before it is proposed.
 //!
-//! **Invariant**: a pure function of the request.
+//! **Invariant**: validation is a pure function of the request.
 
 use crate::command::TXN_DEPTH_MAX;
 use crate::types::*;
 use std::collections::BTreeSet;
 
-/// What is wrong with a transaction.
+/// The reason a transaction is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TxnProblem {
-    /// One of its lists is longer than allowed (nested ones have what is left).
+    /// A list is too long. Nested transactions get the remainder of the limit.
     TooManyOps,
     /// A key is put twice in one branch, or put within a delete's range.
     DuplicateKey,
     /// A key is empty.
     EmptyKey,
-    /// A key to be put is over [`KEY_BYTES_MAX`].
+    /// The key of a put exceeds [`KEY_BYTES_MAX`].
     KeyTooLong,
-    /// A value beside `ignore_value`.
+    /// A value is given together with `ignore_value`.
     ValueProvided,
-    /// A lease beside `ignore_lease`.
+    /// A lease is given together with `ignore_lease`.
     LeaseProvided,
-    /// A sort option that does not exist (found by whoever reads the wire).
+    /// An unknown sort option, detected by the protocol decoder.
     InvalidSortOption,
 }
 
@@ -68,7 +68,7 @@ fn check_lists(txn: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), Txn
     Ok(())
 }
 
-/// What a branch writes.
+/// The keys that a branch writes.
 #[derive(Default)]
 struct Touched<'a> {
     puts: BTreeSet<&'a [u8]>,
@@ -82,9 +82,9 @@ impl<'a> Touched<'a> {
     }
 }
 
-/// Whether a put of `key` collides with a delete. As in etcd, an end of `\0`
-/// ("from key on") is taken literally here, and so collides with nothing:
-/// clients clear a range and fill it again in one transaction.
+/// Returns whether a put of `key` collides with a delete. As in etcd, a range end of `\0` ("all
+/// keys from here") is compared literally and never collides, so clients can clear and refill a
+/// range in one transaction.
 fn overlaps(range: &KeyRange, key: &[u8]) -> bool {
     if range.end.is_empty() {
         range.key == key
@@ -93,8 +93,8 @@ fn overlaps(range: &KeyRange, key: &[u8]) -> bool {
     }
 }
 
-/// Collects what a branch writes, in etcd's order: its deletes, its nested
-/// transactions in order (both branches of each), then its puts.
+/// Collects a branch's writes in etcd's order: deletes, nested transactions (both branches of
+/// each), then puts.
 fn check_branch(ops: &[Op]) -> Result<Touched<'_>, TxnProblem> {
     let mut touched = Touched::default();
     for op in ops {

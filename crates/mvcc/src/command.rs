@@ -1,12 +1,11 @@
-//! The bytes of a [`Command`]: what journal and peers carry.
+//! The encoding of a [`Command`] in the journal and between peers.
 //!
-//! **Format**: version byte, kind byte, fields. Varints for numbers (signed
-//! ones as their two's complement), length-prefixed strings, flags in one byte.
+//! **Format**: version byte, kind byte, fields. Numbers are varints (two's complement if signed),
+//! strings are length-prefixed, and flags share one byte.
 //!
-//! **Invariants**: decoding shares the buffer (keys and values are not copied),
-//! never panics, and never allocates more than a multiple of what it was given;
-//! what encodes decodes to the same command. A command decodes only if
-//! nothing is left over.
+//! **Invariants**: decoding shares the buffer instead of copying keys and values, never panics, and
+//! allocates at most a multiple of the input size. Encoding round-trips. Trailing bytes are an
+//! error.
 
 use crate::cells;
 use crate::meta;
@@ -21,30 +20,29 @@ use synod_base::codec::{Malformed, Reader, put_bytes, put_varint};
 /// Version of the format.
 const VERSION: u8 = 1;
 
-/// The kind of [`Command::Checked`], and what stands before the command in it: version, kind
-/// and revision.
+/// The kind of [`Command::Checked`], and the size of its header: version, kind and revision.
 const CHECKED: u8 = 15;
 const CHECKED_HEAD: usize = 10;
 
-/// The kinds of a [`PartStep`] from the first on.
+/// The range of kinds used by [`PartStep`].
 const PART: u8 = 17;
 const PART_LAST: u8 = 21;
 
 /// The kind of [`Command::Znodes`].
 const ZNODES: u8 = 22;
 
-/// How deep transactions may nest.
+/// Maximum nesting depth of transactions.
 pub const TXN_DEPTH_MAX: usize = 64;
 
 impl Command {
-    /// The command as bytes.
+    /// Encodes the command.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(self.size_hint());
         self.encode_into(&mut out);
         out.into()
     }
 
-    /// Appends the command as bytes.
+    /// Appends the encoded command to `out`.
     pub fn encode_into(&self, out: &mut Vec<u8>) {
         out.push(VERSION);
         match self {
@@ -116,12 +114,12 @@ impl Command {
         }
     }
 
-    /// The command that these bytes are.
+    /// Decodes a command.
     pub fn decode(bytes: Bytes) -> Result<Command, Malformed> {
         Command::decode_one(bytes, false)
     }
 
-    /// `checked`: it stands in a [`Command::Checked`], and is none itself.
+    /// `checked` is set inside a [`Command::Checked`], which must not nest.
     fn decode_one(bytes: Bytes, checked: bool) -> Result<Command, Malformed> {
         let total = bytes.len();
         let mut r = Reader::new(bytes);
@@ -177,7 +175,7 @@ impl Command {
         Ok(command)
     }
 
-    /// Whether an encoded command carries a lease clock that its proposer sets.
+    /// Returns whether an encoded command carries a lease clock for the proposer to stamp.
     pub fn has_clock(encoded: &[u8]) -> bool {
         let kind = match encoded.get(1) {
             Some(&CHECKED) => encoded.get(CHECKED_HEAD + 1),
@@ -186,7 +184,7 @@ impl Command {
         matches!(kind, Some(5 | 7 | 8 | 9 | 18 | 19 | 21))
     }
 
-    /// The lease clock of a command that carries one.
+    /// Returns the command's lease clock, if it has one.
     pub fn clock(&self) -> Option<u64> {
         match self {
             Command::LeaseGrant { clock, .. }
@@ -371,7 +369,6 @@ fn compare(r: &mut Reader, total: usize) -> Result<Compare, Malformed> {
     Ok(Compare { range, target, result })
 }
 
-/// Reads one.
 pub(crate) fn txn_request(r: &mut Reader, total: usize) -> Result<TxnRequest, Malformed> {
     txn(r, 0, total)
 }
@@ -415,7 +412,7 @@ fn txn(r: &mut Reader, depth: usize, total: usize) -> Result<TxnRequest, Malform
         });
     }
     let mut request = TxnRequest::default();
-    // Grown as items are read: a count alone must not make us allocate.
+    // Grow as items are read, so that an untrusted count cannot force an allocation.
     for _ in 0..r.count("number of comparisons")? {
         request.compare.push(compare(r, total)?);
     }

@@ -1,13 +1,13 @@
-//! Compaction: the command moves a number, the removal follows in steps.
+//! Compaction. The command only advances the compacted revision; a sweep then removes the data
+//! incrementally.
 //!
-//! To compact to `c` means that nothing below `c` is read any more. A version
-//! superseded at or below `c` goes, and so do deletions strictly below `c`
-//! (those at `c` are for watches that start there; etcd #19179). Both are found
-//! by walking the events from the last compaction to this one, so the cost is
-//! that of the changes since, not of the keyspace.
+//! After compacting to `c`, no revision below `c` is readable. The sweep removes versions
+//! superseded at or below `c`, and tombstones strictly below `c` (watches starting at `c` need
+//! those at `c`; etcd #19179). It walks the events since the previous compaction, so its cost
+//! depends on the changes, not on the size of the keyspace.
 //!
-//! **Invariants**: a walk keeps its target until it is done; the next one
-//! starts with the events at the last target, for its deletions.
+//! **Invariants**: a sweep keeps its target until it finishes. The next sweep starts at the
+//! previous target, to remove that revision's tombstones.
 
 use crate::meta::{self, Sweep};
 use crate::records::{self, Past};
@@ -19,8 +19,8 @@ use bytes::Bytes;
 use std::sync::Arc;
 use synod_base::planted;
 
-/// By how much a restore moves the revision up, unless told otherwise: more
-/// than a cell writes between a backup and its loss.
+/// The default revision increase on restore. It exceeds what a cell writes between a backup and its
+/// loss.
 pub const REVISION_BUMP: i64 = 1_000_000_000;
 
 impl<S: Store> State<S> {
@@ -43,16 +43,15 @@ impl<S: Store> State<S> {
         Ok(Ok(Outcome::Done))
     }
 
-    /// Whether a compaction has left something to remove, and the store has time for it.
-    /// A removal costs it about as much as a change: what clients write comes first.
+    /// Returns whether a sweep is pending and the store has capacity for it. A removal costs about
+    /// as much as a write, and client writes take priority.
     pub fn compaction_due(&self) -> bool {
         (self.meta.sweep.is_some() || self.meta.swept < self.meta.compacted)
             && !self.store.is_behind()
     }
 
-    /// Removes what a compaction left behind, looking at no more than `budget`
-    /// events; says whether there is more to do. Buffered like a command: the
-    /// next [`State::commit`] writes it, and a restart goes on from there.
+    /// Sweeps at most `budget` events and returns whether more remain. The changes are buffered
+    /// like a command's: the next [`State::commit`] writes them, and a restart resumes from there.
     pub fn compact_step(&mut self, budget: usize) -> Result<bool, StoreError> {
         let sweep = match self.meta.sweep {
             Some(sweep) => sweep,
@@ -88,12 +87,12 @@ impl<S: Store> State<S> {
         Ok(self.meta.sweep.is_some() || self.meta.swept < self.meta.compacted)
     }
 
-    /// Makes a restored state that of a new cell: its revision moves up by
-    /// `bump` (so that no revision that clients saw after the backup comes
-    /// again with another content; etcd #16028) with all before it compacted,
-    /// its applied index and term and its members are the new cell's. Live
-    /// pairs and leases stay. Other cells are not in a snapshot, so they are forgotten: gives
-    /// their names and prefixes. Commit afterwards.
+    /// Turns a restored state into the state of a new cell. Commit afterwards.
+    ///
+    /// Raises the revision by `bump` and compacts everything before it, so that no revision seen
+    /// after the backup is reused for different content (etcd #16028). Replaces the applied index,
+    /// term and members, and keeps live pairs and leases. A snapshot does not include other cells,
+    /// so this drops them and returns their names and prefixes.
     pub fn rebase(
         &mut self,
         bump: i64,
@@ -114,7 +113,8 @@ impl<S: Store> State<S> {
             self.remove_member(member);
         }
         self.bootstrap(members);
-        // A cell other than the first knows that access is checked, and no user: it would refuse everybody.
+        // A cell other than the first has authentication enabled but no users, and would reject
+        // everyone.
         if self.users.enabled && !self.users.users.contains_key(ROOT) {
             self.users = Arc::default();
             self.writes.remove(Space::Meta, Bytes::from_static(meta::USERS));
@@ -125,7 +125,7 @@ impl<S: Store> State<S> {
         cells.iter().map(|cell| (cell.name.clone(), cell.prefix.clone())).collect()
     }
 
-    /// Removes what this event made unreadable.
+    /// Removes the records that this event made unreadable.
     fn sweep(&mut self, past: &Past, target: i64) {
         if let Some(place) = past.prev {
             self.writes.remove(Space::History, records::place_key(place));

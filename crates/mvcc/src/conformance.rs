@@ -1,21 +1,21 @@
-//! What every [`Store`] must do, as checks to run against it.
+//! A conformance suite for [`Store`] implementations.
 //!
-//! A store's tests hand over a [`Bench`]; [`run`] panics where the store is wrong.
+//! A store's tests pass a [`Bench`] to [`run`], which panics on any violation.
 
 use crate::store::{Batch, Read, Space, Store};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use synod_base::Rng;
 
-/// How to get at a store under test.
+/// The test fixture for a store.
 pub trait Bench {
     /// The store.
     type Store: Store;
 
-    /// A new, empty one; earlier ones are given up.
+    /// Creates an empty store, abandoning earlier ones.
     fn create(&mut self) -> Self::Store;
 
-    /// Loses what was not synced and opens the rest anew, as after a crash.
+    /// Simulates a crash: drops unsynced data and reopens the store.
     fn crash(&mut self, store: Self::Store) -> Self::Store;
 }
 
@@ -35,7 +35,7 @@ fn key(n: u64) -> Bytes {
     Bytes::from(format!("key{n:05}"))
 }
 
-/// A batch of random changes, applied to the model as well.
+/// Returns a batch of random changes and applies it to the model.
 fn change(rng: &mut Rng, model: &mut Model) -> Batch {
     let mut ops = BTreeMap::new();
     for _ in 0..rng.between(1, 20) {
@@ -54,7 +54,7 @@ fn change(rng: &mut Rng, model: &mut Model) -> Batch {
     batch
 }
 
-/// Keys beyond what is ever put are not there, and bound as they sort.
+/// Checks that oversized keys are not found and still work as range bounds.
 fn is_asked_for_long_keys(bench: &mut impl Bench) {
     let mut store = bench.create();
     let longest = Bytes::from(vec![b'm'; 2 * crate::KEY_BYTES_MAX + 20]);
@@ -162,7 +162,7 @@ fn keeps_views(bench: &mut impl Bench) {
 fn survives_crashes(bench: &mut impl Bench) {
     let mut store = bench.create();
     let mut rng = Rng::new(3);
-    // What it may hold after a crash: everything from the last sync on.
+    // The valid contents after a crash: every state since the last sync.
     let mut possible = vec![Model::new()];
     for _ in 0..12 {
         for _ in 0..rng.below(30) {
@@ -213,12 +213,12 @@ fn stages(bench: &mut impl Bench) {
     assert!(store.stage_put(Vec::new()).is_err(), "staging was not begun");
     assert!(store.stage_swap().is_err(), "staging was not begun");
     let pinned = store.view();
-    // Given up.
+    // Aborted staging.
     store.stage_begin().expect("staging begins");
     store.stage_put(staged(&new)).expect("staging takes pairs");
     store.stage_abort().expect("staging ends");
     assert_eq!(content(&store.view()), old);
-    // Begun, then a crash.
+    // A crash during staging.
     store.sync().expect("a sync works");
     store.stage_begin().expect("staging begins");
     store.stage_put(staged(&new)).expect("staging takes pairs");
@@ -226,7 +226,7 @@ fn stages(bench: &mut impl Bench) {
     drop(pinned);
     store = bench.crash(store);
     assert_eq!(content(&store.view()), old);
-    // Carried through; commits before the swap go under.
+    // Completed staging. The swap discards earlier commits.
     let pinned = store.view();
     store.stage_begin().expect("staging begins");
     for piece in staged(&new).chunks(17) {

@@ -1,10 +1,10 @@
-//! What a transaction will do: its conditions, and transactions that only read.
+//! Evaluates transaction conditions and serves read-only transactions.
 //!
 //! **Invariants**
-//! - All conditions, nested ones too, are decided against the state before the
-//!   transaction's first write (as etcd does).
-//! - A transaction that only reads is answered from one published state, like
-//!   any read; nothing is agreed on for it.
+//! - As in etcd, all conditions, including nested ones, are evaluated against the state before the
+//!   transaction's first write.
+//! - A read-only transaction is served from one published state, like any read, without a log
+//!   entry.
 
 use crate::read::At;
 use crate::reader::Published;
@@ -13,7 +13,7 @@ use crate::store::{Read, Space, StoreError, View};
 use crate::types::*;
 use std::cmp::Ordering;
 
-/// The conditions of a transaction and those nested in its chosen branch, decided.
+/// The evaluated conditions of a transaction and of those nested in its chosen branch.
 pub(crate) struct Decided {
     pub succeeded: bool,
     /// One for each nested transaction of the branch, in order.
@@ -21,7 +21,7 @@ pub(crate) struct Decided {
 }
 
 impl<V: Read> At<'_, V> {
-    /// Decides the conditions before anything is written.
+    /// Evaluates the conditions before anything is written.
     pub(crate) fn decide(&self, txn: &TxnRequest) -> Result<Decided, StoreError> {
         let mut succeeded = true;
         for compare in &txn.compare {
@@ -39,7 +39,7 @@ impl<V: Read> At<'_, V> {
         Ok(Decided { succeeded, nested })
     }
 
-    /// The live pairs of a range.
+    /// Returns the live pairs in a range.
     pub(crate) fn lives(&self, range: &KeyRange) -> Result<Vec<Live>, StoreError> {
         match bounds(range) {
             None => Ok(self.live(&range.key)?.into_iter().collect()),
@@ -54,7 +54,7 @@ impl<V: Read> At<'_, V> {
         }
     }
 
-    /// Reads no further than to the first pair that does not satisfy it.
+    /// Evaluates a comparison, stopping at the first pair that fails it.
     fn holds(&self, compare: &Compare) -> Result<bool, StoreError> {
         let mut none = true;
         let Some((from, to)) = bounds(&compare.range) else {
@@ -73,12 +73,12 @@ impl<V: Read> At<'_, V> {
         Ok(!none || satisfied_by_none(compare))
     }
 
-    /// Whether the ranges among `ops` can be answered.
+    /// Checks that the revisions of the ranges in `ops` are readable.
     pub(crate) fn check_ranges(&self, ops: &[&Op]) -> Result<(), Error> {
         for op in ops {
             let Op::Range(req) = op else { continue };
-            // Unlike a lone read, one here takes a negative revision for a number,
-            // below whatever was compacted.
+            // Unlike a standalone read, a read in a transaction takes a negative revision
+            // literally, so it counts as compacted.
             let negative = req.revision < 0 && (self.compacted > 0 || req.revision < -1);
             if negative {
                 return Err(Error::Compacted);
@@ -90,16 +90,16 @@ impl<V: Read> At<'_, V> {
 }
 
 impl TxnRequest {
-    /// Whether both branches hold nothing but ranges.
+    /// Returns whether both branches contain only ranges.
     pub fn only_reads(&self) -> bool {
         self.success.iter().chain(&self.failure).all(|op| matches!(op, Op::Range(_)))
     }
 }
 
 impl<V: View> Published<V> {
-    /// Answers a transaction that [only reads](TxnRequest::only_reads).
+    /// Executes a [read-only](TxnRequest::only_reads) transaction.
     pub fn read_txn(&self, txn: &TxnRequest) -> Result<Result<TxnResult, Error>, StoreError> {
-        // Whoever asks may have an old directory.
+        // The caller may have a stale cell directory.
         if self.cells().gave_away_some(txn) {
             return Ok(Err(Error::GivenAway));
         }
@@ -124,7 +124,7 @@ pub(crate) fn branch(txn: &TxnRequest, succeeded: bool) -> &[Op] {
     if succeeded { &txn.success } else { &txn.failure }
 }
 
-/// The operations of the chosen branches, nested ones in their places.
+/// Collects the operations of the chosen branches, flattening nested transactions.
 pub(crate) fn chosen<'a>(txn: &'a TxnRequest, decided: &Decided, ops: &mut Vec<&'a Op>) {
     let mut nested = decided.nested.iter();
     for op in branch(txn, decided.succeeded) {
@@ -139,7 +139,7 @@ pub(crate) fn chosen<'a>(txn: &'a TxnRequest, decided: &Decided, ops: &mut Vec<&
     }
 }
 
-/// A missing key has no value to compare; all else of it is 0.
+/// Evaluates a comparison for a missing key: value comparisons fail, and all other fields are 0.
 fn satisfied_by_none(compare: &Compare) -> bool {
     match compare.target {
         CompareTarget::Value(_) => false,
@@ -147,7 +147,7 @@ fn satisfied_by_none(compare: &Compare) -> bool {
     }
 }
 
-/// Whether a comparison holds for a key that there is.
+/// Evaluates a comparison for an existing key.
 pub(crate) fn satisfies(compare: &Compare, kv: &KeyValue) -> bool {
     let order = match &compare.target {
         CompareTarget::Version(v) => kv.version.cmp(v),

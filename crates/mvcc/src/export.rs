@@ -1,24 +1,24 @@
-//! What a state still knows of its past, write by write: for a program that keeps history, too.
+//! Exports the retained history, write by write, for another program that keeps history.
 
 use crate::reader::Published;
 use crate::records::{self, Past};
 use crate::store::{Space, StoreError, View};
 use crate::types::KeyValue;
 
-/// A write that is still known.
+/// A write in the retained history.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Write {
-    /// Tells apart the writes of one revision.
+    /// The sub-revision, which orders the writes of one revision.
     pub sub: u32,
-    /// Whether the key was deleted; then `kv` has its name and the revision only.
+    /// Whether the key was deleted. If so, `kv` holds only the key and revision.
     pub deleted: bool,
     /// The pair as it was written.
     pub kv: KeyValue,
 }
 
 impl<V: View> Published<V> {
-    /// Hands on all writes, oldest first: those of all live pairs, and what was superseded and is not
-    /// removed yet.
+    /// Calls `take` for every write, oldest first, including superseded versions that have not been
+    /// swept.
     pub fn each_write<E: From<StoreError>>(
         &self,
         mut take: impl FnMut(Write) -> Result<(), E>,

@@ -1,7 +1,6 @@
-//! Reading the past revision by revision (for watchers that fell behind), and
-//! hashing it (to find members whose data differ).
+//! Reads history by revision for lagging watchers, and hashes it to detect diverged members.
 //!
-//! **Invariant**: neither depends on how far a compaction's removal has got.
+//! **Invariant**: neither result depends on the progress of a compaction sweep.
 
 use crate::read::At;
 use crate::reader::Published;
@@ -12,34 +11,33 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use synod_base::{crc32c_append, planted};
 
-/// Most events looked at in one call, so that a watcher of few keys among many
-/// comes back in bounded time.
+/// Maximum events scanned per call. Bounds the time for a watcher that matches few of many keys.
 const SCAN_MAX: usize = 20_000;
 
-/// A piece of history.
+/// A page of history.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct History {
     /// Whole revisions that hold matching events.
     pub revisions: Vec<Revision>,
-    /// Where to go on: every matching event below it was returned.
+    /// The revision to resume from. Every matching event below it has been returned.
     pub next_revision: i64,
 }
 
-/// A hash with what it covers.
+/// A hash and the revisions that it covers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HashKv {
     /// CRC-32C chained over the records.
     pub hash: u32,
-    /// The compaction it starts from.
+    /// The compacted revision, where the hash starts.
     pub compact_revision: i64,
-    /// The revision it ends with.
+    /// The last revision covered.
     pub hash_revision: i64,
 }
 
 impl<V: View> Published<V> {
-    /// The events of revisions `from..=to` on keys in `range`: about
-    /// `max_bytes` of them, at least one revision if there is one. With
-    /// `prev`, events carry the pair before them, unless that was compacted.
+    /// Returns about `max_bytes` of the events on `range` in revisions `from..=to`, and at least
+    /// one revision if any matches. With `prev`, each event includes the previous pair unless it
+    /// was compacted.
     pub fn history(
         &self,
         from: i64,
@@ -83,7 +81,7 @@ impl<V: View> Published<V> {
         Ok(Ok(History { revisions: found, next_revision: to.saturating_add(1).max(from) }))
     }
 
-    /// Makes a revision of its events.
+    /// Builds a revision from the gathered events.
     fn whole(
         &self,
         at: &At<'_, V>,
@@ -101,7 +99,7 @@ impl<V: View> Published<V> {
         }
         let event = |past: Past| {
             let prev = match past.prev {
-                // The pair before it was readable at `revision - 1` only.
+                // The previous pair was last readable at `revision - 1`.
                 Some(place) if prev && revision > self.compacted => Some(at.past(place)?.kv),
                 _ => None,
             };
@@ -111,9 +109,9 @@ impl<V: View> Published<V> {
         Ok(Some(Revision { revision, events }))
     }
 
-    /// A hash over what is readable at revisions from the compacted one up to
-    /// `revision` (0 or less: the present). Equal on all members that applied
-    /// that revision and have the same compacted revision.
+    /// Hashes the data readable from the compacted revision up to `revision` (0 or less means the
+    /// latest). The hash is equal on all members that have applied `revision` and have the same
+    /// compacted revision.
     pub fn hash_kv(&self, revision: i64) -> Result<Result<HashKv, Error>, StoreError> {
         let at = self.at();
         if let Err(e) = at.check_revision(revision) {
@@ -134,9 +132,8 @@ impl<V: View> Published<V> {
         Ok(Ok(HashKv { hash: hash.0, compact_revision: self.compacted, hash_revision }))
     }
 
-    /// A hash over everything that members agree on once they applied the same
-    /// index: all that [`Published::hash_kv`] covers, the live pairs as they
-    /// are stored, leases, members and alarms.
+    /// Hashes everything that must match on members at the same applied index: the data of
+    /// [`Published::hash_kv`], the stored live pairs, leases, members and alarms.
     pub fn hash(&self) -> Result<u32, StoreError> {
         let mut hash = Hash::default();
         if let Ok(kv) = self.hash_kv(0)? {
@@ -165,8 +162,8 @@ impl<V: View> Published<V> {
     }
 }
 
-/// As those who watch are told it (see `settle_prevs` of writes): what was there
-/// before the whole revision.
+/// Sets each event's `prev` to the version before the whole revision, as `settle_prevs` in `write`
+/// does for live watchers.
 fn settle_prevs(events: &mut [Past]) {
     if events.len() < 2 {
         return;
@@ -178,8 +175,8 @@ fn settle_prevs(events: &mut [Past]) {
     }
 }
 
-/// Drops those events of the compacted revision that were superseded within
-/// it: removal may or may not have got to them.
+/// Drops the events of the compacted revision that were superseded within it, because the sweep may
+/// already have removed them.
 fn drop_compacted(compacted: i64, events: &mut Vec<Past>) {
     if events.last().is_none_or(|last| last.kv.mod_revision != compacted) {
         return;
@@ -188,8 +185,8 @@ fn drop_compacted(compacted: i64, events: &mut Vec<Past>) {
     events.retain(|e| !superseded.contains(&(e.kv.mod_revision, e.sub)));
 }
 
-/// A chain of checksums: each record's covers the one before, and the lengths
-/// of its parts, so that no two streams of records look alike.
+/// A chained checksum. Each step covers the previous sum and the part's length, so record
+/// boundaries are unambiguous.
 #[derive(Default)]
 struct Hash(u32);
 

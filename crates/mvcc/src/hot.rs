@@ -1,28 +1,27 @@
-//! The live pairs that were written last, so that a put of a key that is often
-//! written does not search the store for the pair before it; and keys that were looked for in vain.
+//! A cache of recently written pairs and of missing keys. It saves a store lookup for the previous
+//! pair when a hot key is written.
 //!
 //! **Invariants**
-//! - What is in here is what [`Space::Latest`](crate::Space::Latest) holds under
-//!   the buffer, or is not in here at all: a slot that is in doubt is emptied.
-//! - Each key has one slot, so nothing has to be chosen for eviction, and the
-//!   bound on memory is slots times the largest value that is taken.
+//! - An entry matches [`Space::Latest`](crate::Space::Latest) as seen through the write buffer. A
+//!   slot that may be stale is cleared.
+//! - The cache is direct-mapped, so it needs no eviction policy. Its memory is bounded by the slot
+//!   count times the largest cached pair.
 
 use crate::records::Live;
 use bytes::Bytes;
 use synod_base::crc32c;
 
-/// Most slots; a power of two. A key that shares its slot with another that is also
-/// often written only costs searches of the store.
+/// Maximum number of slots, a power of two. A collision between hot keys only costs store lookups.
 const SLOTS: usize = 1 << 15;
-/// Slots at first; they double whenever half of them are taken.
+/// Initial number of slots. It doubles whenever half are occupied.
 const SLOTS_AT_FIRST: usize = 1 << 6;
-/// Bytes of key and value of the largest pair taken: at most 32 MiB in all.
+/// Maximum bytes of a cached key and value, for at most 32 MiB in total.
 const PAIR_BYTES_MAX: usize = 1 << 10;
 const _: () =
     assert!(SLOTS.is_power_of_two() && SLOTS <= 1 << 16 && SLOTS_AT_FIRST.is_power_of_two());
 const _: () = assert!(SLOTS * PAIR_BYTES_MAX <= 32 << 20);
 
-/// What is known of a key.
+/// A cache entry.
 enum Known {
     Live(Live),
     Missing(Bytes),
@@ -37,23 +36,22 @@ impl Known {
     }
 }
 
-/// See the file's header.
 #[derive(Default)]
 pub(crate) struct Hot {
-    /// Empty until the first pair comes.
+    /// Empty until the first insertion.
     slots: Vec<Option<Known>>,
     taken: usize,
 }
 
 impl Hot {
     fn slot(&self, key: &[u8]) -> usize {
-        // The sums of similar keys are similar; a product's upper bits are not (Knuth,
-        // The Art of Computer Programming, volume 3, section 6.4).
+        // Similar keys have similar checksums, so use multiplicative hashing (Knuth, The Art of
+        // Computer Programming, volume 3, section 6.4).
         let mixed = crc32c(key).wrapping_mul(0x9e37_79b1) >> 16;
         mixed as usize & self.slots.len().wrapping_sub(1)
     }
 
-    /// What it knows of a key: nothing, that there is no such pair, or its live pair.
+    /// Returns `None` on a cache miss, and `Some(None)` if the key is known not to exist.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Option<Live>> {
         match self.slots.get(self.slot(key))?.as_ref().filter(|known| known.key() == key)? {
             Known::Live(live) => Some(Some(live.clone())),
@@ -61,12 +59,12 @@ impl Hot {
         }
     }
 
-    /// This is now the live pair of its key.
+    /// Caches a live pair.
     pub(crate) fn set(&mut self, live: Live) {
         self.know(live.kv.key.len() + live.kv.value.len(), Known::Live(live));
     }
 
-    /// There is no pair with this key.
+    /// Records that the key does not exist.
     pub(crate) fn miss(&mut self, key: Bytes) {
         self.know(key.len(), Known::Missing(key));
     }
@@ -78,14 +76,13 @@ impl Hot {
         self.fill(self.slot(known.key()), (bytes <= PAIR_BYTES_MAX).then_some(known));
     }
 
-    /// The live pair of this key is another one, or none.
+    /// Invalidates a key's entry.
     pub(crate) fn forget(&mut self, key: &[u8]) {
         if !self.slots.is_empty() {
             self.fill(self.slot(key), None);
         }
     }
 
-    /// Everything may have changed.
     pub(crate) fn clear(&mut self) {
         *self = Hot::default();
     }
@@ -96,7 +93,7 @@ impl Hot {
         self.slots[slot] = known;
     }
 
-    /// Pairs that shared a slot's lower bits still have one each.
+    /// Doubles the table. Entries in distinct slots cannot collide after the move.
     fn grow(&mut self) {
         let size = (self.slots.len() * 2).max(SLOTS_AT_FIRST);
         let old = std::mem::replace(&mut self.slots, (0..size).map(|_| None).collect());

@@ -1,5 +1,5 @@
-//! A state that another program kept, as the records of a snapshot: its live pairs with their
-//! revisions and versions, its leases and its users. What was before counts as compacted.
+//! Converts another program's state to snapshot records: live pairs with their revisions and
+//! versions, leases and users. Earlier history counts as compacted.
 
 use crate::meta::{self, Meta};
 use crate::records::{self, LeaseTimes, Live, Past};
@@ -8,7 +8,7 @@ use crate::store::{Batch, Read, Space, StoreError};
 use crate::types::KeyValue;
 use crate::users::Users;
 
-/// See the file's header. Pairs and leases may come in any order, each once.
+/// A builder of snapshot records. Pairs and leases may be added in any order, each once.
 #[derive(Default)]
 pub struct Import {
     pairs: u64,
@@ -16,7 +16,7 @@ pub struct Import {
 }
 
 impl Import {
-    /// A live pair; `sub` tells apart the writes of one revision.
+    /// Returns the records of a live pair. `sub` orders the writes of one revision.
     pub fn pair(&mut self, kv: KeyValue, sub: u32) -> StagedPairs {
         self.pairs += 1;
         self.bytes += records::cost(&kv.key, &kv.value);
@@ -30,7 +30,7 @@ impl Import {
         live.into_iter().chain([event]).chain(bound).collect()
     }
 
-    /// A later write or deletion, over what was given so far. Nothing stays of the pair before it.
+    /// Applies a later write or deletion on top of `given`, discarding the previous pair.
     pub fn change(
         &mut self,
         given: &impl Read,
@@ -55,18 +55,18 @@ impl Import {
         Ok(batch)
     }
 
-    /// How many pairs live.
+    /// Returns the number of live pairs.
     pub fn pairs(&self) -> u64 {
         self.pairs
     }
 
-    /// A lease that was granted for `ttl` seconds and has `left` of them.
+    /// Returns the record of a lease granted for `ttl` seconds with `left` seconds remaining.
     pub fn lease(&self, id: i64, ttl: i64, left: i64) -> StagedPairs {
         let times = LeaseTimes { ttl, expiry: (left.max(0) as u64).saturating_mul(1_000) };
         vec![(Space::Leases, records::lease_key(id), times.encode())]
     }
 
-    /// The records about the whole.
+    /// Returns the metadata records.
     pub fn finish(self, revision: i64, users: &Users) -> StagedPairs {
         let about = Meta {
             revision,

@@ -1,7 +1,7 @@
-//! Leases: their times in memory, what commands do to them.
+//! The in-memory lease table and the lease commands.
 //!
-//! **Invariants**: `due` holds exactly (expiry, id) of every lease in `times`.
-//! Time is the lease clock, a number that commands carry; it never goes back.
+//! **Invariants**: `due` holds exactly the (expiry, ID) of every lease in `times`. Time is the
+//! lease clock, a monotonic number carried in commands.
 
 use crate::records::{self, LeaseTimes};
 use crate::state::State;
@@ -11,10 +11,10 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::planted;
 
-/// The longest time to live that etcd grants, seconds.
+/// The maximum TTL that etcd grants, in seconds.
 pub const LEASE_TTL_MAX: i64 = 9_000_000_000;
 
-/// See the file's header.
+/// All leases, indexed by ID and by expiry.
 #[derive(Default)]
 pub(crate) struct Leases {
     times: BTreeMap<i64, LeaseTimes>,
@@ -54,13 +54,13 @@ impl Leases {
 }
 
 impl<S: Store> State<S> {
-    /// At most `max` leases whose time is up at `clock`, earliest first.
+    /// Returns at most `max` leases that have expired at `clock`, earliest first.
     pub fn due_leases(&self, clock: u64, max: usize) -> Vec<i64> {
         let due = self.leases.due.iter().take_while(|(expiry, _)| *expiry <= clock);
         due.take(max).map(|(_, id)| *id).collect()
     }
 
-    /// When the next lease ends, ms of the lease clock.
+    /// Returns the next lease expiry, in milliseconds of the lease clock.
     pub fn next_lease_due(&self) -> Option<u64> {
         self.leases.due.first().map(|(expiry, _)| *expiry)
     }
@@ -69,7 +69,7 @@ impl<S: Store> State<S> {
         self.meta.lease_clock = self.meta.lease_clock.max(clock);
     }
 
-    /// Starts a lease's time (over).
+    /// Starts or restarts a lease's TTL.
     fn start_lease(&mut self, id: i64, ttl: i64) {
         let expiry = self.meta.lease_clock.saturating_add((ttl as u64).saturating_mul(1000));
         let times = LeaseTimes { ttl, expiry };
@@ -126,7 +126,7 @@ impl<S: Store> State<S> {
             let due = expiry.is_some_and(|expiry| expiry <= clock);
             if due || (expiry.is_some() && planted("lease: a renewal does not save a lease")) {
                 let keys = self.keys_of_lease(*id)?;
-                // One that a transaction needs is ended when that is over.
+                // A lease pinned by a prepared transaction expires after that transaction finishes.
                 let needed = self.parts.bar_lease(*id, &keys);
                 if !needed || planted("txn: a lease that is needed expires") {
                     self.end_lease(*id, &keys)?;

@@ -1,4 +1,4 @@
-//! Which commands may take long: those that look at many keys.
+//! Detects commands that may be slow because they touch many keys.
 
 use crate::decide::satisfies;
 use crate::parts::PartStep;
@@ -8,7 +8,7 @@ use crate::state::State;
 use crate::store::{PASSED_MAX, Read, Space, Steps, Store, StoreError};
 use crate::types::{Command, Compare, KeyRange, Op, SortTarget, TxnRequest};
 
-/// How many keys may still be looked at, and removed ones be passed over.
+/// The remaining budget of keys to examine and tombstones to skip.
 struct Budget<'s, S: Store> {
     state: &'s State<S>,
     keys: usize,
@@ -16,8 +16,8 @@ struct Budget<'s, S: Store> {
 }
 
 impl<S: Store> State<S> {
-    /// How many keys a command writes or looks at; `None`: more than `most`. It takes no longer to
-    /// know than to look at so many.
+    /// Returns the number of keys that a command writes or examines, or `None` if it exceeds
+    /// `most`. The estimate itself examines no more than `most` keys.
     pub fn cost(&self, command: &Command, most: usize) -> Result<Option<usize>, StoreError> {
         let steps = Steps::new(PASSED_MAX);
         let mut budget = Budget { state: self, keys: most, steps: &steps };
@@ -42,7 +42,7 @@ impl<S: Store> Budget<'_, S> {
                     None => Ok(true),
                 }
             }
-            // Its node, the parent's, what is known of both's children, and that it is a container.
+            // The znode, its parent, both child counters and the container marker.
             Command::Znodes(writes) => {
                 self.spend(5 * writes.requests.iter().map(Vec::len).sum::<usize>())
             }
@@ -68,7 +68,7 @@ impl<S: Store> Budget<'_, S> {
         let ops = txn.success.iter().chain(&txn.failure);
         Ok(self.all(&txn.compare, Self::compare)?
             && self.all(ops, |budget, op| match op {
-                // The others are not even counted.
+                // Keys beyond the limit are not scanned, even for the count.
                 Op::Range(req)
                     if req.limit > 0
                         && req.revision <= 0
@@ -85,8 +85,8 @@ impl<S: Store> Budget<'_, S> {
             })?)
     }
 
-    /// A comparison is decided by the first key that it does not hold for: nobody waits for a
-    /// transaction that asks whether a long queue is empty.
+    /// Charges a comparison only up to the first key that fails it, so testing whether a long queue
+    /// is empty is cheap.
     fn compare(&mut self, compare: &Compare) -> Result<bool, StoreError> {
         let Some((from, to)) = records::bounds(&compare.range) else { return self.spend(1) };
         let view = self.state.overlay();

@@ -1,8 +1,8 @@
-//! The store in memory, for the simulator and tests. It knows what would
-//! survive a crash: [`MemStore::lose_unsynced`] goes back to it.
+//! An in-memory store for the simulator and tests. It tracks what would survive a crash, and
+//! [`MemStore::lose_unsynced`] reverts to that.
 //!
-//! **Invariants**: `durable` is the content after some commit, never an older
-//! one than before (syncs that finish out of order do not move it back).
+//! **Invariants**: `durable` is the content after some commit and never moves backwards, even if
+//! syncs finish out of order.
 
 use crate::pmap::PMap;
 use crate::store::{Batch, Pairs, Read, Space, Steps, Store, StoreError, StoreSize, Syncer};
@@ -12,19 +12,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 type Maps = [PMap; Space::ALL.len()];
 
-/// Which pairs of a [`MemStore`] cannot be read, as on a disk that rots: one key in so many
-/// (0: none), told from the others by this salt.
+/// Simulated bit rot in a [`MemStore`]: a fraction of the keys, selected by a salted hash, is
+/// unreadable.
 #[derive(Clone, Default)]
 pub struct Rot(Arc<[AtomicU64; 2]>);
 
 impl Rot {
-    /// From now on one key in `odds` is rotten; 0: none is.
+    /// Makes one key in `odds` unreadable, or none if `odds` is 0.
     pub fn set(&self, odds: u64, salt: u64) {
         self.0[1].store(salt, Ordering::Relaxed);
         self.0[0].store(odds, Ordering::Relaxed);
     }
 
-    /// Whether some are.
+    /// Returns whether rot is enabled.
     pub fn is_set(&self) -> bool {
         self.0[0].load(Ordering::Relaxed) > 0
     }
@@ -43,7 +43,7 @@ impl Rot {
     }
 }
 
-/// See the file's header.
+/// An in-memory [`Store`] that can simulate crashes.
 #[derive(Default)]
 pub struct MemStore {
     maps: Maps,
@@ -59,29 +59,29 @@ pub struct MemStore {
 pub struct MemView(Arc<Maps>, Rot);
 
 impl MemStore {
-    /// An empty store.
+    /// Creates an empty store.
     pub fn new() -> MemStore {
         MemStore::default()
     }
 
-    /// Makes it say that its upkeep is behind, or not any more.
+    /// Sets whether the store reports a maintenance backlog.
     pub fn set_behind(&mut self, behind: bool) {
         self.behind = behind;
     }
 
-    /// Its rot, to be set.
+    /// Returns the handle that controls bit rot.
     pub fn rot(&self) -> Rot {
         self.rot.clone()
     }
 
-    /// A store of its own with what a crash would leave.
+    /// Returns an independent store with the content that would survive a crash.
     pub fn copy(&self) -> MemStore {
         let (commits, maps) = self.durable.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let durable = Arc::new(Mutex::new((commits, maps.clone())));
         MemStore { maps, commits, durable, ..MemStore::default() }
     }
 
-    /// What a crash leaves: the content at the last finished sync.
+    /// Simulates a crash by reverting to the last completed sync.
     pub fn lose_unsynced(&mut self) {
         let durable = self.durable.lock().unwrap_or_else(PoisonError::into_inner);
         self.maps = durable.1.clone();

@@ -1,8 +1,7 @@
-//! The records about the whole, in [`Space::Meta`].
+//! The metadata records in [`Space::Meta`].
 //!
-//! **Invariants**: `compacted <= revision`; `swept <= compacted`;
-//! `freed <= garbage <= written` (bytes, see `State::logical_size`);
-//! `lease_clock` never goes back.
+//! **Invariants**: `compacted <= revision`; `swept <= compacted`; `freed <= garbage <= written`
+//! (bytes, see `State::logical_size`); `lease_clock` is monotonic.
 
 use crate::store::StoreError;
 use crate::types::{AlarmKind, MemberInfo};
@@ -21,39 +20,38 @@ pub(crate) const ALARMS: &[u8] = b"alarms";
 pub(crate) const USERS: &[u8] = b"users";
 /// Key of the directory of cells.
 pub(crate) const CELLS: &[u8] = b"cells";
-/// Key of [`State::boundary`](crate::State::boundary). This member's own:
-/// snapshots do not carry it on.
+/// Key of [`State::boundary`](crate::State::boundary). It is local to this member and excluded from
+/// snapshots.
 pub(crate) const BOUNDARY: &[u8] = b"boundary";
 
-/// Version of the records' formats, all spaces together.
+/// Version of the record formats in all spaces.
 const FORMAT: u64 = 2;
 
-/// A compaction's removal under way: events from `cursor` to the end of
-/// revision `target` are still to be looked at.
+/// A compaction sweep in progress. The events from `cursor` through revision `target` remain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Sweep {
     pub(crate) target: i64,
     pub(crate) cursor: (i64, u32),
 }
 
-/// See the file's header.
+/// The state's log position, revisions and size counters.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Meta {
     pub(crate) applied: u64,
     pub(crate) term: u64,
     pub(crate) revision: i64,
     pub(crate) compacted: i64,
-    /// The compaction up to which removal is finished.
+    /// The compacted revision up to which the sweep has finished.
     pub(crate) swept: i64,
     pub(crate) sweep: Option<Sweep>,
     pub(crate) lease_clock: u64,
     /// Bytes of all versions ever written.
     pub(crate) written: u64,
-    /// Bytes that a compaction at `revision` would free, all in all.
+    /// Cumulative bytes that a compaction at `revision` would free.
     pub(crate) garbage: u64,
-    /// Bytes of the deletions at `revision`: garbage from the next revision on.
+    /// Bytes of the tombstones at `revision`, which become garbage at the next revision.
     pub(crate) tombs: u64,
-    /// Bytes freed by compactions (whether removal has got to them or not).
+    /// Bytes freed by compactions, whether swept or not.
     pub(crate) freed: u64,
 }
 
@@ -131,7 +129,7 @@ impl Meta {
         Ok(meta)
     }
 
-    /// What a new revision makes of the last one's deletions.
+    /// Starts and returns a new revision. The previous revision's tombstones become garbage.
     pub(crate) fn begin_revision(&mut self) -> i64 {
         self.garbage += self.tombs;
         self.tombs = 0;
@@ -170,7 +168,6 @@ pub(crate) fn member(r: &mut Reader) -> Result<MemberInfo, Malformed> {
     Ok(MemberInfo { id, name, peer_urls, client_urls })
 }
 
-/// The record of the members.
 pub(crate) fn encode_members(members: &BTreeMap<NodeId, MemberInfo>) -> Bytes {
     let mut out = Vec::new();
     put_varint(&mut out, members.len() as u64);
@@ -192,7 +189,6 @@ pub(crate) fn decode_members(record: Bytes) -> Result<BTreeMap<NodeId, MemberInf
     Ok(members)
 }
 
-/// An alarm's kind as a number.
 pub(crate) fn alarm_number(kind: AlarmKind) -> u8 {
     match kind {
         AlarmKind::NoSpace => 1,
@@ -200,7 +196,6 @@ pub(crate) fn alarm_number(kind: AlarmKind) -> u8 {
     }
 }
 
-/// The alarm's kind with this number.
 pub(crate) fn alarm_kind(number: u8) -> Option<AlarmKind> {
     match number {
         1 => Some(AlarmKind::NoSpace),
@@ -209,7 +204,6 @@ pub(crate) fn alarm_kind(number: u8) -> Option<AlarmKind> {
     }
 }
 
-/// The record of the alarms.
 pub(crate) fn encode_alarms(alarms: &BTreeSet<(NodeId, AlarmKind)>) -> Bytes {
     let mut out = Vec::new();
     for (member, kind) in alarms {

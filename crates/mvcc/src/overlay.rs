@@ -1,7 +1,7 @@
-//! Writes that are not in the store yet, and a view that shows them over it.
+//! The write buffer, and a view that overlays it on the store.
 //!
-//! **Invariants**: every key is in `maps` at most once (the last write wins);
-//! `None` hides what lies beneath.
+//! **Invariants**: each key is in `maps` at most once (the last write wins). `None` hides the
+//! stored value.
 
 use crate::store::{Batch, Item, Pairs, Read, Space, Steps, StoreError};
 use bytes::Bytes;
@@ -25,7 +25,7 @@ impl Writes {
         self.maps[space as usize].insert(key, None);
     }
 
-    /// Everything as a batch; nothing is left.
+    /// Moves all writes into a batch.
     pub(crate) fn drain(&mut self) -> Batch {
         let mut batch = Batch::default();
         batch.ops.reserve(self.maps.iter().map(BTreeMap::len).sum());

@@ -1,12 +1,12 @@
-//! Transactions over several cells, as one of these cells knows them: the parts that it has
-//! promised to do and whose keys it locks, and the decisions that it made for others.
+//! One cell's two-phase commit state for cross-cell transactions: its prepared parts with their
+//! locks, and its decisions as coordinator.
 //!
 //! **Invariants**
-//! - A part is in [`Parts::prepared`] from its promise until its transaction was finished here;
-//!   as long, nobody else writes what it compares, reads or writes, and nobody reads at once
-//!   what it may write.
-//! - A decision stays until its time is up and every other cell has finished: whoever asks
-//!   later and finds none may take it for an abort, if it holds a prepared part.
+//! - A part stays in [`Parts::prepared`] until its transaction finishes in this cell. Meanwhile, no
+//!   one else writes the keys it compares, reads or writes, and reads of the keys it may write must
+//!   wait.
+//! - A decision is kept until its deadline has passed and every other cell has finished. A
+//!   participant that still holds a prepared part and finds no decision may presume an abort.
 
 use crate::command::{put_txn, txn_request};
 use crate::reader::Published;
@@ -20,13 +20,13 @@ use std::sync::Arc;
 use synod_base::codec::{Malformed, Reader, put_varint};
 use synod_base::planted;
 
-/// Most parts that wait for a decision in one cell.
+/// Maximum number of prepared parts per cell.
 pub const PREPARED_MAX: usize = 1_000;
-/// Keys of the records: one for each prepared part, one for each decision.
+/// Key prefixes of the records for prepared parts and for decisions.
 pub(crate) const PREPARED: &[u8] = b"txn/p/";
 pub(crate) const DECIDED: &[u8] = b"txn/d/";
 
-/// The number of a transaction, drawn by who drives it.
+/// A transaction ID, chosen by the transaction's driver.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct TxnId(pub u128);
 
@@ -41,90 +41,88 @@ impl TxnId {
     }
 }
 
-/// What one cell has to do in a transaction over several.
+/// One cell's share of a cross-cell transaction.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Part {
     /// The transaction.
     pub id: TxnId,
-    /// The cell that decides.
+    /// The coordinator (home) cell.
     pub home: u32,
-    /// Until when it can decide to do it, ms of its lease clock.
+    /// The commit deadline, in milliseconds of the coordinator's lease clock.
     pub until: u64,
-    /// This cell's comparisons, and its operations in either case.
+    /// This cell's comparisons and its operations for both branches.
     pub txn: TxnRequest,
 }
 
-/// A decision of the cell that the transaction calls home.
+/// The coordinator cell's commit or abort decision.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Decision {
-    /// Whether all comparisons held, so which operations are done; `None`: nothing is done.
+    /// Whether all comparisons held, which selects the branch to commit. `None` means abort.
     pub done: Option<bool>,
-    /// Kept at least until then, ms of this cell's lease clock.
+    /// The earliest time to discard the decision, in milliseconds of this cell's lease clock.
     pub until: u64,
-    /// The other cells that have a part.
+    /// The other participant cells.
     pub others: Vec<u32>,
 }
 
-/// What a step of a transaction over several cells is.
+/// A two-phase commit step of a cross-cell transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PartStep {
-    /// Compare, lock and promise.
+    /// Evaluates the comparisons, locks the keys and promises to commit.
     Prepare(Part),
-    /// Compare the home cell's own part, do it, and decide for all. `votes`: whether the
-    /// comparisons of the others held.
+    /// Evaluates and applies the coordinator's own part, and decides for all participants.
     Decide {
-        /// The home cell's part.
+        /// The coordinator's part.
         part: Part,
-        /// The others'.
+        /// Whether the comparisons of all other participants held.
         votes: bool,
-        /// Who they are.
+        /// The other participant cells.
         others: Vec<u32>,
         /// The leader's lease clock, ms; stamped by the leader.
         clock: u64,
     },
-    /// Tell what was decided; if nothing was, nothing will be done.
+    /// Returns the decision, and aborts the transaction if there is none yet.
     Settle {
         /// The transaction.
         id: TxnId,
-        /// Its time.
+        /// The commit deadline.
         until: u64,
         /// The leader's lease clock, ms; stamped by the leader.
         clock: u64,
     },
-    /// Do what was decided, and unlock.
+    /// Applies the decision and releases the locks.
     Finish {
         /// The transaction.
         id: TxnId,
         /// See [`Decision::done`].
         done: Option<bool>,
     },
-    /// All others have finished these: forget the decisions whose time is up.
+    /// Discards expired decisions that all participants have finished.
     Forget {
-        /// Which.
+        /// The finished transactions.
         ids: Vec<TxnId>,
-        /// The leader's lease clock, ms; stamped by the leader. It stays: a leader that begins
-        /// anew must not take an old time for now.
+        /// The leader's lease clock, ms; stamped by the leader. It is persisted so that a new
+        /// leader does not resume from an earlier time.
         clock: u64,
     },
 }
 
-/// What a step answered.
+/// The result of a two-phase commit step.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PartOutcome {
-    /// Promised. What its operations will answer if the comparisons hold everywhere, and else.
+    /// The part is prepared.
     Prepared {
         /// Whether this cell's comparisons hold.
         holds: bool,
-        /// One for each operation, in either case.
+        /// The result of each operation, for the success branch and for the failure branch.
         answers: [Vec<OpResult>; 2],
     },
-    /// What was decided; with [`PartStep::Decide`], the answers of the home cell's part.
+    /// The decision and, for [`PartStep::Decide`], the results of the coordinator's part.
     Decided(Option<bool>, Vec<OpResult>),
-    /// Nothing is known of it any more.
+    /// No record of the transaction remains.
     Forgotten,
 }
 
-/// How a key is locked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Lock {
     Shared,
@@ -134,7 +132,7 @@ enum Lock {
 /// Locked keys and ranges.
 #[derive(Clone, Default, Debug)]
 struct Locks {
-    /// Single keys: who holds them, and how.
+    /// The holders and modes of single-key locks.
     keys: BTreeMap<Bytes, Vec<(TxnId, Lock)>>,
     ranges: Vec<(KeyRange, TxnId, Lock)>,
     leases: Vec<(i64, TxnId)>,
@@ -161,7 +159,7 @@ impl Locks {
         self.leases.retain(|(_, id)| *id != part.id);
     }
 
-    /// Whether a range cannot be used so beside the locks that there are.
+    /// Returns whether reading or writing a range conflicts with the held locks.
     fn bar(&self, range: &KeyRange, writes: bool) -> bool {
         let bars = |lock: &Lock| writes || *lock == Lock::Exclusive;
         let keys_bar = match records::bounds(range) {
@@ -179,7 +177,7 @@ impl Locks {
     }
 }
 
-/// The ranges that a transaction may touch in either case, and whether it writes them.
+/// Returns the ranges that either branch may touch, each with whether it is written.
 fn touched(txn: &TxnRequest) -> Vec<(KeyRange, bool)> {
     let one = |key: &Bytes| KeyRange { key: key.clone(), end: Bytes::new() };
     let mut all: Vec<_> = txn.compare.iter().map(|c| (c.range.clone(), false)).collect();
@@ -195,7 +193,7 @@ fn touched(txn: &TxnRequest) -> Vec<(KeyRange, bool)> {
 }
 
 impl TxnRequest {
-    /// The leases that its puts name, whichever are done.
+    /// Returns the leases referenced by puts in any branch.
     pub fn leases(&self) -> Vec<i64> {
         let ops = self.success.iter().chain(&self.failure);
         ops.flat_map(|op| match op {
@@ -207,7 +205,7 @@ impl TxnRequest {
     }
 }
 
-/// See the file's header.
+/// A cell's prepared parts and their locks.
 #[derive(Clone, Default, Debug)]
 pub struct Parts {
     prepared: BTreeMap<TxnId, Arc<Part>>,
@@ -215,35 +213,35 @@ pub struct Parts {
 }
 
 impl Parts {
-    /// Whether no such transaction waits for a decision here.
+    /// Returns whether no part is prepared.
     pub fn is_empty(&self) -> bool {
         self.prepared.is_empty()
     }
 
-    /// The parts that wait for a decision.
+    /// Returns the parts that await a decision.
     pub fn prepared(&self) -> &BTreeMap<TxnId, Arc<Part>> {
         &self.prepared
     }
 
-    /// Whether a reader of the newest state must wait.
+    /// Returns whether a read of the latest state must wait for a lock.
     pub fn bars_reading(&self, range: &KeyRange) -> bool {
         !planted("txn: a read does not wait")
             && !self.prepared.is_empty()
             && self.locks.bar(range, false)
     }
 
-    /// Whether a writer must wait.
+    /// Returns whether a write must wait for a lock.
     pub fn bars_writing(&self, range: &KeyRange) -> bool {
         !self.prepared.is_empty() && self.locks.bar(range, true)
     }
 
-    /// Whether a transaction must wait.
+    /// Returns whether a transaction must wait for a lock.
     pub fn bars_txn(&self, txn: &TxnRequest) -> bool {
         !self.prepared.is_empty()
             && touched(txn).iter().any(|(range, writes)| self.locks.bar(range, *writes))
     }
 
-    /// Whether a command must wait for a transaction.
+    /// Returns whether a command must wait for a lock.
     pub(crate) fn bar(&self, command: &Command) -> bool {
         if self.prepared.is_empty() {
             return false;
@@ -254,13 +252,13 @@ impl Parts {
             }
             Command::Delete(delete) => self.bars_writing(&delete.range),
             Command::Txn(txn) => self.bars_txn(txn),
-            // Such transactions hardly ever look at them.
+            // A coarse check suffices, because cross-cell transactions rarely touch znodes.
             Command::Znodes(_) => self.bars_writing(&all_znodes()),
             _ => false,
         }
     }
 
-    /// Whether a lease, or one of its keys, is needed.
+    /// Returns whether a prepared part pins the lease or locks one of its keys.
     pub(crate) fn bar_lease(&self, id: i64, keys: &[Bytes]) -> bool {
         !self.prepared.is_empty()
             && (self.locks.leases.iter().any(|(lease, _)| *lease == id)
@@ -291,7 +289,6 @@ impl Parts {
     }
 }
 
-/// The key of a record.
 pub(crate) fn record_key(kind: &[u8], id: TxnId) -> Bytes {
     [kind, &id.0.to_be_bytes()].concat().into()
 }
@@ -370,10 +367,10 @@ impl Decision {
     }
 }
 
-/// What was decided here and is still kept. Readers look it up in the store: there can be many.
+/// The retained decisions. There can be many, so readers load them from the store.
 pub(crate) type Decided = BTreeMap<TxnId, Decision>;
 
-/// Reads back the parts and the decisions.
+/// Loads the prepared parts and the decisions.
 pub(crate) fn load(view: &impl Read) -> Result<(Parts, Decided), StoreError> {
     let mut parts = Parts::default();
     let prepared = view.scan(Space::Meta, PREPARED, Some(b"txn/p0"), false);
@@ -393,7 +390,7 @@ fn decided(view: &impl Read) -> Result<Decided, StoreError> {
 }
 
 impl<V: View> Published<V> {
-    /// What was decided here about transactions over several cells, and is still kept.
+    /// Returns this cell's retained decisions on cross-cell transactions.
     pub fn decided(&self) -> Result<BTreeMap<TxnId, Decision>, StoreError> {
         decided(&self.view)
     }
@@ -427,7 +424,7 @@ pub(crate) fn put_step(out: &mut Vec<u8>, step: &PartStep) {
 }
 
 impl PartStep {
-    /// The kind as a number, from 0.
+    /// Returns the step's zero-based kind number.
     pub(crate) fn kind(&self) -> u8 {
         match self {
             PartStep::Prepare(_) => 0,

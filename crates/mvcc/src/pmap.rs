@@ -12,21 +12,19 @@
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// Most entries of a node.
+/// Maximum entries per node.
 const FANOUT: usize = 8;
 
-/// A key and its value. Shared as one: a path is copied at most changes, with all pairs
-/// of its leaf.
+/// A key and its value behind one `Arc`, because most changes copy a whole leaf.
 type Pair = Arc<(Bytes, Bytes)>;
 
-/// A child's separator is the key of a pair (that it had as its first when it was cut off).
+/// A tree node. A child's separator is the pair that was its first when it split off.
 #[derive(Clone)]
 enum Node {
     Leaf(Vec<Pair>),
     Inner(Vec<(Pair, Arc<Node>)>),
 }
 
-/// See the file's header.
 #[derive(Clone)]
 pub(crate) struct PMap {
     root: Arc<Node>,
@@ -50,7 +48,7 @@ impl Node {
         }
     }
 
-    /// Cuts off the upper half of a node that grew too large.
+    /// Splits off the upper half of an overfull node.
     fn split(&mut self) -> Option<(Pair, Arc<Node>)> {
         if self.len() <= FANOUT {
             return None;
@@ -103,7 +101,6 @@ impl Node {
 }
 
 impl PMap {
-    /// The value of `key`.
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Bytes> {
         let mut node = &*self.root;
         loop {
@@ -141,7 +138,7 @@ impl PMap {
         }
     }
 
-    /// The pairs in `from..to`, ascending, or descending if `reverse`.
+    /// Iterates over the pairs in `from..to`, in descending order if `reverse`.
     pub(crate) fn range(&self, from: &[u8], to: Option<&[u8]>, reverse: bool) -> Range<'_> {
         let bound = if reverse { Some(from) } else { to };
         let mut range =
@@ -160,8 +157,7 @@ pub(crate) struct Range<'a> {
 }
 
 impl<'a> Range<'a> {
-    /// Positions between the keys below `at` and those at or above it (`None`:
-    /// behind everything).
+    /// Positions the cursor before the first key at or above `at`, or at the end for `None`.
     fn seek(&mut self, root: &'a Node, at: Option<&[u8]>) {
         let mut node = root;
         loop {
@@ -174,7 +170,7 @@ impl<'a> Range<'a> {
                 }
                 Node::Inner(children) => {
                     let child = at.map_or(children.len() - 1, |at| child_of(children, at));
-                    // Going on, this child is done; going back, it still is to be left.
+                    // Record the position past this child in the direction of iteration.
                     self.stack.push((node, if self.reverse { child } else { child + 1 }));
                     node = &children[child].1;
                 }

@@ -1,10 +1,9 @@
-//! Reading ranges, now and at old revisions, over any [`Read`].
+//! Range reads at the current or a past revision, over any [`Read`].
 //!
 //! **Invariants**
-//! - A key has at most one version visible at a revision `r`: the live pair if
-//!   its last change is at or below `r`, else the superseded version `v` with
-//!   `v <= r < superseded_by(v)`.
-//! - What is visible does not depend on how far a compaction's removal has got.
+//! - At most one version of a key is visible at revision `r`: the live pair if it last changed at
+//!   or below `r`, otherwise the superseded version `v` with `v <= r < superseded_by(v)`.
+//! - Visibility does not depend on the progress of a compaction sweep.
 
 use crate::budget::Budget;
 use crate::records::{self, Live, Past, Place, bounds};
@@ -16,22 +15,22 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::iter::Peekable;
 
-/// How many versions of one key are passed over before seeking behind them.
+/// Maximum versions of one key to skip before seeking past them.
 const SKIPS_MAX: u32 = 16;
-/// How many later events are looked at to know how many keys there were at an old revision.
+/// Maximum later events to scan when deriving the key count at a past revision.
 const CHANGES_MAX: usize = 20_000;
 
-/// Where a read looks: what is stored, and the revisions that hold there.
+/// The context of a read: a view and its revision bounds.
 pub(crate) struct At<'v, V> {
     pub(crate) view: &'v V,
     /// The newest revision in the view.
     pub(crate) revision: i64,
     pub(crate) compacted: i64,
-    /// How many keys the view has, if that is known.
+    /// The key count index, if available.
     pub(crate) tally: Option<&'v Tally>,
 }
 
-/// A version visible at a revision, its value perhaps not loaded yet.
+/// A version visible at a revision. Its value may not be loaded yet.
 enum Found {
     Live(Live),
     Past(Bytes, Place),
@@ -49,13 +48,13 @@ impl Found {
 type Founds<'a> = Box<dyn Iterator<Item = Result<Found, StoreError>> + 'a>;
 
 impl<'v, V: Read> At<'v, V> {
-    /// The live pair of a key.
+    /// Returns the live pair of a key.
     pub(crate) fn live(&self, key: &Bytes) -> Result<Option<Live>, StoreError> {
         let record = self.view.get(Space::Latest, key)?;
         record.map(|record| Live::decode(key.clone(), record)).transpose()
     }
 
-    /// Whether a read at `revision` (0 or less: the present) can be answered.
+    /// Checks that `revision` is readable (0 or less means the latest).
     pub(crate) fn check_revision(&self, revision: i64) -> Result<(), Error> {
         if revision > self.revision {
             Err(Error::FutureRevision)
@@ -66,7 +65,7 @@ impl<'v, V: Read> At<'v, V> {
         }
     }
 
-    /// The event at a place; it must be there.
+    /// Loads the event at a history position, which must exist.
     pub(crate) fn past(&self, place: Place) -> Result<Past, StoreError> {
         let record = self.view.get(Space::History, &records::place_key(place))?;
         let record = record.ok_or_else(|| {
@@ -122,7 +121,7 @@ impl<'v, V: Read> At<'v, V> {
         Ok(())
     }
 
-    /// The version of one key visible at `revision`.
+    /// Returns the version of a key visible at `revision`.
     fn find(&self, key: &Bytes, revision: i64) -> Result<Option<Found>, StoreError> {
         if let Some(live) = self.live(key)?
             && live.kv.mod_revision <= revision
@@ -143,7 +142,7 @@ impl<'v, V: Read> At<'v, V> {
         })
     }
 
-    /// The versions in a range of keys visible at `revision`, in key order.
+    /// Iterates in key order over the versions in a range that are visible at `revision`.
     fn founds(&self, from: &[u8], to: Option<&[u8]>, revision: i64, reverse: bool) -> Founds<'v> {
         let live = self.view.scan(Space::Latest, from, to, reverse);
         if revision >= self.revision {
@@ -177,7 +176,7 @@ impl<'v, V: Read> At<'v, V> {
         Box::new(Merged { a: live.peekable(), b: superseded.peekable(), reverse })
     }
 
-    /// How many keys are visible in a range.
+    /// Counts the visible keys in a range.
     fn count(&self, from: &[u8], to: Option<&[u8]>, revision: i64) -> Result<i64, StoreError> {
         if revision >= self.revision {
             return Ok(match self.tally {
@@ -198,8 +197,8 @@ impl<'v, V: Read> At<'v, V> {
         Ok(n)
     }
 
-    /// How many more keys a range has now than it had at `revision`; `None`: so much has happened
-    /// since that counting them costs less.
+    /// Returns the net number of keys added to a range since `revision`, or `None` if there are so
+    /// many events that counting directly is cheaper.
     fn more_since(
         &self,
         from: &[u8],
@@ -207,7 +206,7 @@ impl<'v, V: Read> At<'v, V> {
         revision: i64,
     ) -> Result<Option<i64>, StoreError> {
         let start = records::place_key((revision + 1, 0));
-        // Key -> whether it was there then, and is there now.
+        // Key -> (existed at `revision`, exists now).
         let mut changed: BTreeMap<Bytes, (bool, bool)> = BTreeMap::new();
         for (seen, item) in self.view.scan(Space::History, &start, None, false).enumerate() {
             if seen >= CHANGES_MAX {
@@ -225,7 +224,7 @@ impl<'v, V: Read> At<'v, V> {
         Ok(Some(more.sum()))
     }
 
-    /// The pairs visible at `revision`, in key order.
+    /// Iterates in key order over the pairs visible at `revision`.
     pub(crate) fn pairs(
         &self,
         from: &[u8],
@@ -235,7 +234,7 @@ impl<'v, V: Read> At<'v, V> {
         self.founds(from, to, revision, false).map(|found| self.load(found?))
     }
 
-    /// See [`RangeRequest`].
+    /// Executes a [`RangeRequest`].
     pub(crate) fn range(
         &self,
         req: &RangeRequest,
@@ -263,8 +262,8 @@ impl<'v, V: Read> At<'v, V> {
         Ok(Ok(result))
     }
 
-    /// The same, if it is about no more than `most` pairs of the present and gives no more than
-    /// so many bytes of values; so it takes no longer than these do.
+    /// Executes a range request only if it is cheap: one key, or at most `most` current pairs and
+    /// about `most_bytes` of values.
     pub(crate) fn range_of_few(
         &self,
         req: &RangeRequest,
@@ -367,7 +366,7 @@ impl<'v, V: Read> At<'v, V> {
                 }
             }
             if result.more {
-                // What is left matters only for its number.
+                // The remaining keys only need counting.
                 result.count += if reverse {
                     self.count(from, Some(&key), revision)?
                 } else {
@@ -387,11 +386,11 @@ impl<'v, V: Read> At<'v, V> {
         revision: i64,
     ) -> Result<RangeResult, StoreError> {
         let limit = if req.limit > 0 { req.limit as usize } else { usize::MAX };
-        // Only the best `limit` are kept, so that a small answer costs little
-        // memory; the cut comes seldom enough for its sort not to matter.
+        // Truncate to the best `limit` periodically, so that a small response needs little memory.
+        // This happens rarely enough that sorting is cheap.
         let room = limit.saturating_mul(2).saturating_add(1024);
-        // As etcd: without an order, the limit cuts in the order of keys, and what
-        // is left (and one more) is then sorted by the target.
+        // As in etcd, without a sort order the first `limit + 1` pairs in key order are taken, and
+        // only then sorted by the target.
         let early = req.order == SortOrder::None && !filters(req);
         let mut result = RangeResult::default();
         for found in self.founds(from, to, revision, false) {
@@ -455,7 +454,7 @@ struct Superseded<'v, V> {
 }
 
 impl<V: Read> Superseded<'_, V> {
-    /// Passes over a version; after many of one key, seeks to `next` instead.
+    /// Skips a version. After many versions of one key, seeks to `next` instead.
     fn pass_over(&mut self, next: impl FnOnce() -> Bytes) {
         self.skipped += 1;
         if self.skipped > SKIPS_MAX && !self.reverse {
@@ -473,7 +472,7 @@ impl<V: Read> Superseded<'_, V> {
             return Ok(None);
         }
         if records::superseded_by(record)? <= revision {
-            // So are all older versions of this key. Revision 0 has none.
+            // All older versions of this key are superseded too. No version has revision 0.
             self.pass_over(|| records::version_key(&key, (0, 0)));
             return Ok(None);
         }
@@ -497,7 +496,7 @@ impl<V: Read> Iterator for Superseded<'_, V> {
     }
 }
 
-/// Two streams in key order made one; they have no key in common.
+/// Merges two key-ordered streams with disjoint keys.
 struct Merged<'a> {
     a: Peekable<Founds<'a>>,
     b: Peekable<Founds<'a>>,

@@ -1,7 +1,7 @@
-//! What is read beside the writer: the state as of the last commit.
+//! Concurrent read access to the state as of the last commit.
 //!
-//! **Invariants**: a [`Published`] never changes; a [`Reader`] hands out the
-//! newest one, whole.
+//! **Invariants**: a [`Published`] is immutable, and a [`Reader`] returns the latest one
+//! atomically.
 
 use crate::cells::Cells;
 use crate::parts::Parts;
@@ -15,16 +15,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError, RwLock};
 use synod_base::NodeId;
 
-/// A lease as it stands.
+/// The current state of a lease.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LeaseInfo {
-    /// Its id.
+    /// The lease ID.
     pub id: i64,
     /// Granted time to live, seconds.
     pub granted_ttl: i64,
-    /// When it ends, ms of the lease clock.
+    /// The expiry, in milliseconds of the lease clock.
     pub expiry_clock: u64,
-    /// The keys bound to it, in order.
+    /// The attached keys, in order.
     pub keys: Vec<bytes::Bytes>,
 }
 
@@ -50,42 +50,42 @@ pub struct Published<V> {
 }
 
 impl<V> Published<V> {
-    /// What was applied since the state was opened.
+    /// Returns the counts of operations applied since the state was opened.
     pub fn counts(&self) -> OpCounts {
         self.counts
     }
 
-    /// The store's revision.
+    /// Returns the store's revision.
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// The last compaction's revision, 0 before the first.
+    /// Returns the compacted revision, or 0 before the first compaction.
     pub fn compacted(&self) -> i64 {
         self.compacted
     }
 
-    /// The compaction whose superseded versions are all removed.
+    /// Returns the latest compacted revision whose sweep has finished.
     pub fn swept(&self) -> i64 {
         self.swept
     }
 
-    /// Index of the last command in it.
+    /// Returns the index of the last applied command.
     pub fn applied(&self) -> u64 {
         self.applied
     }
 
-    /// Term (ballot, epoch) of that command.
+    /// Returns the term (ballot, epoch) of the last applied command.
     pub fn applied_term(&self) -> u64 {
         self.applied_term
     }
 
-    /// The lease clock, ms.
+    /// Returns the lease clock in milliseconds.
     pub fn lease_clock(&self) -> u64 {
         self.lease_clock
     }
 
-    /// What a compaction at the present revision would take off the logical size.
+    /// Returns the logical bytes that a compaction at the current revision would free.
     pub fn old_size(&self) -> u64 {
         self.old_size
     }
@@ -95,17 +95,17 @@ impl<V> Published<V> {
         self.logical_size
     }
 
-    /// How many keys there are, once they were counted.
+    /// Returns the number of keys, once they have been counted.
     pub fn keys(&self) -> Option<u64> {
         self.tally.as_ref().map(Tally::len)
     }
 
-    /// The members.
+    /// Returns the members.
     pub fn members(&self) -> &Arc<BTreeMap<NodeId, MemberInfo>> {
         &self.members
     }
 
-    /// A command of a member's own, which needs nobody's right.
+    /// Marks an internal command, which needs no user's permission, as authorized.
     pub fn own(&self, command: Command) -> Command {
         match self.users.enabled {
             true => Command::Checked { revision: self.users.revision, command: Box::new(command) },
@@ -113,22 +113,22 @@ impl<V> Published<V> {
         }
     }
 
-    /// Users and roles.
+    /// Returns the users and roles.
     pub fn users(&self) -> &Arc<Users> {
         &self.users
     }
 
-    /// The directory of cells.
+    /// Returns the cell directory.
     pub fn cells(&self) -> &Arc<Cells> {
         &self.cells
     }
 
-    /// Transactions over several cells.
+    /// Returns the prepared cross-cell transactions.
     pub fn parts(&self) -> &Arc<Parts> {
         &self.parts
     }
 
-    /// The alarms that are raised.
+    /// Returns the active alarms.
     pub fn alarms(&self) -> &Arc<BTreeSet<(NodeId, AlarmKind)>> {
         &self.alarms
     }
@@ -140,13 +140,13 @@ impl<V: View> Published<V> {
         At { view: &self.view, revision, compacted, tally: self.tally.as_ref() }
     }
 
-    /// Answers a read.
+    /// Executes a range request.
     pub fn range(&self, req: &RangeRequest) -> Result<Result<RangeResult, Error>, StoreError> {
         self.at().range(req)
     }
 
-    /// Answers a read, if it is about no more than `most` pairs of the present (or one
-    /// key); so it takes no longer than these do.
+    /// Executes a range request only if it is cheap: one key, or at most `most` current pairs and
+    /// about `most_bytes` of values.
     pub fn range_of_few(
         &self,
         req: &RangeRequest,
@@ -156,8 +156,8 @@ impl<V: View> Published<V> {
         self.at().range_of_few(req, most, most_bytes)
     }
 
-    /// The first pairs of a range, by key: at most so many, and no more once their values have so
-    /// many bytes. What lies behind them is not even counted, so a page of a long range is cheap.
+    /// Returns up to `most` pairs from the start of a range, stopping once their values reach
+    /// `most_bytes`. The rest is not counted, so a page of a large range is cheap.
     pub fn page(
         &self,
         range: &KeyRange,
@@ -182,26 +182,25 @@ impl<V: View> Published<V> {
         Ok(page)
     }
 
-    /// How many leases there are.
+    /// Returns the number of leases.
     pub fn lease_count(&self) -> usize {
         self.lease_count
     }
 
-    /// The ids of all leases.
+    /// Returns the IDs of all leases.
     pub fn leases(&self) -> Result<Vec<i64>, StoreError> {
         let leases = self.view.scan(Space::Leases, &[], None, false);
         leases.map(|item| records::lease_id_of(&item?.0)).collect()
     }
 
-    /// The time to live that a lease was granted, seconds, and when it ends by the
-    /// lease clock unless it is renewed.
+    /// Returns a lease's granted TTL in seconds and its expiry on the lease clock.
     pub fn lease_times(&self, id: i64) -> Result<Option<(i64, u64)>, StoreError> {
         let record = self.view.get(Space::Leases, &records::lease_key(id))?;
         let times = record.map(LeaseTimes::decode).transpose()?;
         Ok(times.map(|times| (times.ttl, times.expiry)))
     }
 
-    /// A lease with its keys.
+    /// Returns a lease with its keys.
     pub fn lease(&self, id: i64) -> Result<Option<LeaseInfo>, StoreError> {
         let Some(record) = self.view.get(Space::Leases, &records::lease_key(id))? else {
             return Ok(None);
@@ -218,7 +217,7 @@ impl<V: View> Published<V> {
     }
 }
 
-/// Hands out the newest [`Published`]; cheap to clone, for any thread.
+/// A handle to the latest [`Published`] state. It is cheap to clone and usable from any thread.
 pub struct Reader<V> {
     newest: Arc<RwLock<Arc<Published<V>>>>,
 }
@@ -235,7 +234,7 @@ impl<V> Reader<V> {
     }
 
     pub(crate) fn publish(&self, next: Published<V>) {
-        // The lock is held for a swap of pointers only; the old one is dropped outside.
+        // Hold the lock only for the pointer swap, and drop the old state outside it.
         let next = Arc::new(next);
         let old = {
             let mut newest = self.newest.write().unwrap_or_else(PoisonError::into_inner);
@@ -244,7 +243,7 @@ impl<V> Reader<V> {
         drop(old);
     }
 
-    /// The state as of the last commit.
+    /// Returns the state as of the last commit.
     pub fn published(&self) -> Arc<Published<V>> {
         Arc::clone(&self.newest.read().unwrap_or_else(PoisonError::into_inner))
     }

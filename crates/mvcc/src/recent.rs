@@ -1,5 +1,5 @@
-//! The last revisions, for those who follow them: bounded in bytes; who falls
-//! behind reads history.
+//! A size-bounded ring buffer of recent revisions for watchers. A watcher that falls behind reads
+//! history instead.
 //!
 //! **Invariant**: every revision above `after` and up to `newest` is in the ring.
 
@@ -7,10 +7,10 @@ use crate::types::{Event, KeyValue, Revision};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Revisions in order, and the newest revision that they reach.
+/// Revisions in order, and the newest revision that they cover.
 pub type Since = (Vec<Arc<Revision>>, i64);
 
-/// See the file's header.
+/// A ring buffer of the most recent revisions.
 pub struct Recent {
     revisions: VecDeque<Arc<Revision>>,
     bytes: usize,
@@ -19,11 +19,11 @@ pub struct Recent {
     newest: i64,
 }
 
-/// Of a revision with more events, only so many are looked at to know its size: one may have a million,
-/// and heartbeats wait meanwhile.
+/// Maximum events sampled to estimate a revision's size. Scanning a million events would delay
+/// heartbeats.
 const LOOKED_AT: usize = 1_000;
 
-/// What a revision takes: its events with both pairs, and what is around them.
+/// Estimates a revision's memory use: both pairs of each event, plus overhead.
 fn size(r: &Revision) -> usize {
     let pair = |kv: &KeyValue| kv.key.len() + kv.value.len();
     let event = |e: &Event| 400 + pair(&e.kv) + e.prev.as_ref().map_or(0, pair);
@@ -32,15 +32,15 @@ fn size(r: &Revision) -> usize {
 }
 
 impl Recent {
-    /// Nothing yet; it begins after `revision`. The newest one is kept even if it is
-    /// larger than `bytes_max`.
+    /// Creates an empty buffer that starts after `revision`. The newest revision is kept even if it
+    /// exceeds `bytes_max`.
     pub fn new(revision: i64, bytes_max: usize) -> Recent {
         let revisions = VecDeque::new();
         Recent { revisions, bytes: 0, bytes_max, after: revision, newest: revision }
     }
 
-    /// Takes the next revisions; gives those that left. One may have a million events, which take long
-    /// to drop.
+    /// Appends revisions and returns the evicted ones, because dropping a very large revision is
+    /// slow.
     pub fn push(&mut self, revisions: impl IntoIterator<Item = Revision>) -> Vec<Arc<Revision>> {
         for revision in revisions {
             self.newest = revision.revision;
@@ -58,17 +58,17 @@ impl Recent {
         left
     }
 
-    /// The state was replaced: what came before `revision` is not in here.
+    /// Empties the buffer and restarts it after `revision`, for use when the state is replaced.
     pub fn reset(&mut self, revision: i64) {
         *self = Recent::new(revision, self.bytes_max);
     }
 
-    /// The newest revision.
+    /// Returns the newest revision.
     pub fn newest(&self) -> i64 {
         self.newest
     }
 
-    /// Everything after `revision`; `None` when some of it has left the ring.
+    /// Returns all revisions after `revision`, or `None` if some were evicted.
     pub fn since(&self, revision: i64) -> Option<Since> {
         if revision < self.after {
             return None;

@@ -15,19 +15,19 @@ use crate::types::{KeyRange, KeyValue};
 use bytes::Bytes;
 use synod_base::codec::{Malformed, Reader, put_bytes, put_varint};
 
-/// What a version of a key costs beside its key and value; in the order of
-/// what the indexes need, and the same on every node.
+/// The size charged per version besides its key and value. It approximates the index overhead and
+/// is the same on every node.
 const RECORD_OVERHEAD: u64 = 64;
 
-/// A place in history: (revision, sub-revision).
+/// A position in history: (revision, sub-revision).
 pub(crate) type Place = (i64, u32);
 
-/// What a version of a key adds to the logical size.
+/// Returns the logical size of one version of a key.
 pub(crate) fn cost(key: &[u8], value: &[u8]) -> u64 {
     key.len() as u64 + value.len() as u64 + RECORD_OVERHEAD
 }
 
-/// The scan bounds of a range: `None` for a single key.
+/// Returns the scan bounds of a range, or `None` for a single key.
 pub(crate) fn bounds(range: &KeyRange) -> Option<(&[u8], Option<&[u8]>)> {
     match &range.end[..] {
         [] => None,
@@ -36,7 +36,6 @@ pub(crate) fn bounds(range: &KeyRange) -> Option<(&[u8], Option<&[u8]>)> {
     }
 }
 
-/// Whether a range holds a key.
 pub(crate) fn contains(range: &KeyRange, key: &[u8]) -> bool {
     match bounds(range) {
         None => range.key == key,
@@ -44,7 +43,7 @@ pub(crate) fn contains(range: &KeyRange, key: &[u8]) -> bool {
     }
 }
 
-/// The first key after `key`.
+/// Returns the smallest key greater than `key`.
 pub(crate) fn after(key: &[u8]) -> Vec<u8> {
     let mut next = Vec::with_capacity(key.len() + 1);
     next.extend_from_slice(key);
@@ -52,7 +51,7 @@ pub(crate) fn after(key: &[u8]) -> Vec<u8> {
     next
 }
 
-/// A live pair with the place of its last change.
+/// A live pair with the history position of its last change.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Live {
     pub(crate) kv: KeyValue,
@@ -104,7 +103,7 @@ const DELETED: u8 = 1;
 const SUPERSEDES: u8 = 2;
 const FIRST: u8 = 4;
 
-/// One event as history keeps it.
+/// An event in the history.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Past {
     /// Whether the key was deleted; then `kv` has key and `mod_revision` only.
@@ -113,20 +112,20 @@ pub(crate) struct Past {
     pub(crate) sub: u32,
     /// The version of the key that this event replaced.
     pub(crate) prev: Option<Place>,
-    /// In the first event of a revision: how many bytes a compaction at that
-    /// revision frees, all in all.
+    /// The cumulative bytes that a compaction at this revision frees. Stored only in a revision's
+    /// first event.
     pub(crate) garbage: u64,
 }
 
-/// An event as it is stored. All share one buffer: key and value are in memory
-/// once, do not keep the message that brought them, and are allocated and freed at once.
+/// The encoded records of an event. They share one buffer, which holds the value once, needs one
+/// allocation, and does not retain the request message.
 pub(crate) struct Stored {
-    /// What goes into `History`, and its key there.
+    /// The record and its key in `History`.
     pub(crate) event: Bytes,
     pub(crate) place: Bytes,
-    /// What goes into `Versions` of the pair that it supersedes: key and record.
+    /// The key and record in `Versions` for the superseded pair.
     pub(crate) version: Option<(Bytes, Bytes)>,
-    /// What goes into `Latest`, unless the event is a deletion.
+    /// The record in `Latest`, unless the event is a deletion.
     pub(crate) live: Option<Bytes>,
     pub(crate) kv: KeyValue,
 }
@@ -198,7 +197,7 @@ impl Past {
     }
 }
 
-/// The key of an event in `History`.
+/// Returns the key of an event in `History`.
 pub(crate) fn place_key(place: Place) -> Bytes {
     let mut out = Vec::with_capacity(12);
     put_place(&mut out, place);
@@ -220,7 +219,7 @@ pub(crate) fn place_of(key: &[u8]) -> Result<Place, StoreError> {
     }
 }
 
-/// A user key so that what follows it does not disturb the order.
+/// Escapes a user key so that appending a suffix preserves the sort order.
 pub(crate) fn escape(key: &[u8], out: &mut Vec<u8>) {
     for part in key.split_inclusive(|b| *b == 0) {
         out.extend_from_slice(part);
@@ -231,14 +230,15 @@ pub(crate) fn escape(key: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&[0, 0]);
 }
 
-/// Where the versions of keys at or above `key` begin.
+/// Returns the lower bound in `Versions` for keys at or above `key`.
 pub(crate) fn versions_from(key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(key.len() + 2);
     escape(key, &mut out);
     out
 }
 
-/// The key of a superseded version in `Versions`: newest first for each user key.
+/// Returns the key of a superseded version in `Versions`. Each user key's versions sort newest
+/// first.
 pub(crate) fn version_key(key: &[u8], place: Place) -> Bytes {
     let mut out = Vec::with_capacity(key.len() + 14);
     put_version_key(&mut out, key, place);
@@ -275,7 +275,7 @@ pub(crate) fn version_of(stored: &Bytes) -> Result<(Bytes, Place), StoreError> {
     Ok((key, (!revision, !sub)))
 }
 
-/// The record of a superseded version: the revision that superseded it.
+/// Encodes the record of a superseded version, which is the superseding revision.
 pub(crate) fn version_record(superseded_by: i64) -> Bytes {
     let mut out = Vec::with_capacity(10);
     put_varint(&mut out, superseded_by as u64);
@@ -287,17 +287,17 @@ pub(crate) fn superseded_by(record: Bytes) -> Result<i64, Malformed> {
     Ok(Reader::new(record).varint("superseding revision")? as i64)
 }
 
-/// The key of a lease in `Leases`, and the prefix of its keys in `LeaseKeys`.
+/// Returns a lease's key in `Leases`, which is also its prefix in `LeaseKeys`.
 pub(crate) fn lease_key(id: i64) -> Bytes {
     Bytes::copy_from_slice(&(id as u64).to_be_bytes())
 }
 
-/// Where the keys of the next lease begin in `LeaseKeys`.
+/// Returns the exclusive upper bound of a lease's entries in `LeaseKeys`.
 pub(crate) fn lease_end(id: i64) -> Option<[u8; 8]> {
     (id as u64).checked_add(1).map(u64::to_be_bytes)
 }
 
-/// The key of a binding in `LeaseKeys`.
+/// Returns the `LeaseKeys` entry that attaches `key` to a lease.
 pub(crate) fn lease_key_of(id: i64, key: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(8 + key.len());
     out.extend_from_slice(&(id as u64).to_be_bytes());
@@ -305,19 +305,18 @@ pub(crate) fn lease_key_of(id: i64, key: &[u8]) -> Bytes {
     out.into()
 }
 
-/// The lease id at the start of a key in `Leases` or `LeaseKeys`.
+/// Parses the lease ID at the start of a key in `Leases` or `LeaseKeys`.
 pub(crate) fn lease_id_of(stored: &[u8]) -> Result<i64, StoreError> {
     let id = stored.first_chunk::<8>();
     let id = id.ok_or_else(|| StoreError::corrupt("a lease's key is too short"))?;
     Ok(u64::from_be_bytes(*id) as i64)
 }
 
-/// A lease's times.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LeaseTimes {
-    /// Granted, in seconds.
+    /// The granted TTL, in seconds.
     pub(crate) ttl: i64,
-    /// When it ends, in ms of the lease clock.
+    /// The expiry, in milliseconds of the lease clock.
     pub(crate) expiry: u64,
 }
 

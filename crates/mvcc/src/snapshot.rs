@@ -1,17 +1,15 @@
-//! A state as a stream of bytes, for followers that are too far behind, for
-//! backups and restores.
+//! The snapshot stream, used for lagging followers, backups and restores.
 //!
-//! **Format**: magic `SYNODSS1`; then frames: payload length u32, checksum u32,
-//! kind u8, payload (integers little-endian). The checksum is a CRC-32C over
-//! the frame's offset in the stream, its kind and its payload, so that a frame
-//! lost, repeated or moved is found out. First frame: head. Then pairs, by
-//! space and key. Last: foot with the totals.
+//! **Format**: magic `SYNODSS1`, then frames of payload length u32, checksum u32, kind u8 and
+//! payload (integers are little-endian). The checksum is a CRC-32C over the frame's stream offset,
+//! kind and payload, so it detects lost, duplicated and reordered frames. A header frame comes
+//! first, then the pairs ordered by space and key, then a footer with the totals.
 //!
 //! **Invariants**
-//! - What comes after a cursor depends on the pinned state and the cursor
-//!   alone: a stream that broke goes on from the last cursor.
-//! - A reader gives out only what a checksum covered. Until
-//!   [`SnapshotReader::finish`] has succeeded the staging area must not be used.
+//! - The bytes after a cursor depend only on the pinned state and the cursor, so an interrupted
+//!   stream can resume.
+//! - A reader returns only checksummed data. The staging area must not be used until
+//!   [`SnapshotReader::finish`] has succeeded.
 
 use crate::meta;
 use crate::reader::Published;
@@ -27,27 +25,27 @@ const MAGIC: &[u8; 8] = b"SYNODSS1";
 const FORMAT: u64 = 2;
 /// Length, checksum, kind.
 const FRAME_HEAD: usize = 9;
-/// Largest payload that a reader takes: far above any chunk, so that a damaged
-/// length does not make it wait for gigabytes.
+/// Maximum accepted payload. It far exceeds any chunk, but keeps a corrupt length from making the
+/// reader wait for gigabytes.
 const PAYLOAD_MAX: usize = 64 << 20;
 const HEAD: u8 = 1;
 const PAIRS: u8 = 2;
 const FOOT: u8 = 3;
 
-/// What a snapshot tells about itself.
+/// A snapshot's header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotHead {
-    /// Index of the last command in it.
+    /// Index of the last applied command.
     pub applied: u64,
-    /// Term of that command.
+    /// Term of the last applied command.
     pub term: u64,
-    /// Its revision.
+    /// The store's revision.
     pub revision: i64,
-    /// Its last compaction.
+    /// The compacted revision.
     pub compacted: i64,
 }
 
-/// A place in a snapshot's stream, between two chunks.
+/// A position between two chunks of a snapshot stream.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SnapshotCursor {
     offset: u64,
@@ -65,12 +63,12 @@ enum Next {
 }
 
 impl SnapshotCursor {
-    /// Bytes of the stream before this place.
+    /// Returns the byte offset in the stream.
     pub fn offset(&self) -> u64 {
         self.offset
     }
 
-    /// Whether nothing comes after it.
+    /// Returns whether the cursor is at the end of the stream.
     pub fn is_end(&self) -> bool {
         self.next == Next::End
     }
@@ -97,7 +95,7 @@ impl<V: View> SnapshotWriter<V> {
         SnapshotWriter { state, chunk_bytes }
     }
 
-    /// What it tells about itself.
+    /// Returns the snapshot's header.
     pub fn head(&self) -> SnapshotHead {
         SnapshotHead {
             applied: self.state.applied,
@@ -107,7 +105,7 @@ impl<V: View> SnapshotWriter<V> {
         }
     }
 
-    /// The chunk at `cursor` and the place after it; `None` at the end.
+    /// Returns the chunk at `cursor` and the next cursor, or `None` at the end.
     pub fn chunk(
         &self,
         cursor: &SnapshotCursor,
@@ -145,7 +143,7 @@ impl<V: View> SnapshotWriter<V> {
         Ok(Some((out.into(), after)))
     }
 
-    /// The pairs from a place on, as many as make a chunk.
+    /// Encodes one chunk of pairs, starting at the given space and key.
     fn pairs(&self, first: Space, mut from: Vec<u8>) -> Result<(Vec<u8>, u64, Next), StoreError> {
         let (mut payload, mut pairs) = (Vec::new(), 0);
         for space in Space::ALL.into_iter().filter(|space| *space >= first) {
@@ -168,12 +166,12 @@ impl<V: View> SnapshotWriter<V> {
     }
 }
 
-/// Why a snapshot cannot be read.
+/// An error in reading a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotError {
-    /// What is wrong.
+    /// The error message.
     pub what: String,
-    /// Offset in the stream of the frame that is wrong.
+    /// The stream offset of the invalid frame.
     pub offset: u64,
 }
 
@@ -200,12 +198,12 @@ pub struct SnapshotReader {
 }
 
 impl SnapshotReader {
-    /// Nothing read yet.
+    /// Creates a reader at the start of a stream.
     pub fn new() -> SnapshotReader {
         SnapshotReader::default()
     }
 
-    /// What it tells about itself, once that is read.
+    /// Returns the snapshot's header, once it has been read.
     pub fn head(&self) -> Option<SnapshotHead> {
         self.head
     }
@@ -214,7 +212,7 @@ impl SnapshotReader {
         Err(SnapshotError { what: what.into(), offset: self.offset })
     }
 
-    /// Takes the next piece; returns the pairs that are whole and checked.
+    /// Consumes the next piece and returns the pairs that are complete and verified.
     pub fn feed(&mut self, piece: &[u8]) -> Result<StagedPairs, SnapshotError> {
         self.buffer.extend_from_slice(piece);
         let mut pairs = Vec::new();
@@ -246,7 +244,7 @@ impl SnapshotReader {
         self.offset += n as u64;
     }
 
-    /// Cuts a whole, checked frame off the buffer.
+    /// Removes the next complete frame from the buffer and verifies it.
     fn frame(&mut self) -> Result<Option<(u8, Bytes)>, SnapshotError> {
         let Some(head) = self.buffer.first_chunk::<FRAME_HEAD>() else {
             return Ok(None);
@@ -268,7 +266,7 @@ impl SnapshotReader {
         Ok(Some((kind, frame.slice(FRAME_HEAD..))))
     }
 
-    /// Makes sense of a frame. The inner error is that of its bytes.
+    /// Processes a frame. The inner error reports a malformed payload.
     fn take(
         &mut self,
         kind: u8,
@@ -313,7 +311,7 @@ impl SnapshotReader {
         Ok(())
     }
 
-    /// Fails unless everything came; then the staging area may be swapped in.
+    /// Fails unless the stream is complete. On success, the staging area may be swapped in.
     pub fn finish(self) -> Result<SnapshotHead, SnapshotError> {
         match self.head {
             Some(head) if self.complete => Ok(head),

@@ -1,12 +1,12 @@
-//! The state of a cell: applies commands to a buffer over the store, commits
-//! the buffer in one batch, publishes the result to readers.
+//! A cell's state machine. It applies commands to a write buffer, commits the buffer in one batch,
+//! and publishes the result to readers.
 //!
 //! **Invariants**
-//! - What [`State::apply`] does and answers depends on the state and the
-//!   command alone. A refused command changes nothing but the applied index.
-//! - `leases` and `due` mirror [`Space::Leases`] under the buffer, `hot` a part of
-//!   [`Space::Latest`].
-//! - After a [`StoreError`] the state must not be used any more.
+//! - The effect and result of [`State::apply`] depend only on the state and the command. A rejected
+//!   command changes only the applied index.
+//! - `leases` and `due` mirror [`Space::Leases`] as seen through the buffer, and `hot` mirrors part
+//!   of [`Space::Latest`].
+//! - The state must not be used after a [`StoreError`].
 
 use crate::cells::{Cells, CellsChange};
 use crate::hot::Hot;
@@ -26,11 +26,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use synod_base::{NodeId, planted};
 
-/// What bounds a state. The same on all members of a cell: the lease minimum
-/// decides what commands do.
+/// Limits of the state machine. They affect command results, so they must match on all members of a
+/// cell.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StateLimits {
-    /// The least time to live of a lease, seconds (etcd: 1.5 election time-outs).
+    /// The minimum lease TTL in seconds (etcd uses 1.5 election timeouts).
     pub lease_ttl_min: i64,
 }
 
@@ -40,7 +40,7 @@ impl Default for StateLimits {
     }
 }
 
-/// See the file's header.
+/// A cell's deterministic state machine on top of a [`Store`].
 pub struct State<S: Store> {
     pub(crate) store: S,
     pub(crate) view: S::View,
@@ -58,12 +58,12 @@ pub struct State<S: Store> {
     pub(crate) counts: OpCounts,
     pub(crate) revisions: Vec<Revision>,
     pub(crate) tallied: Tallied,
-    /// One that was given up must not be taken for a later one.
+    /// The generation of the key count, so that an abandoned count is not mistaken for a later one.
     counts_begun: u64,
     reader: Reader<S::View>,
 }
 
-/// What is loaded from a store at opening.
+/// The data loaded from the store on open.
 struct Loaded {
     meta: Meta,
     leases: Leases,
@@ -132,8 +132,8 @@ impl<S: Store> State<S> {
         })
     }
 
-    /// Reads everything anew from the store, after a staged snapshot was
-    /// swapped in; what was buffered is dropped. Readers see the new content.
+    /// Reloads the state after a staged snapshot was swapped in. Drops buffered writes and
+    /// publishes the new content.
     pub fn reload(&mut self) -> Result<(), StoreError> {
         self.view = self.store.view();
         let Loaded { meta, leases, members, alarms, users, cells, parts, decided } =
@@ -149,71 +149,70 @@ impl<S: Store> State<S> {
         Ok(())
     }
 
-    /// The store: for syncs, sizes and staging. Committing to it directly
-    /// breaks the state; after a swap call [`State::reload`].
+    /// Returns the store, for syncing and staging. Committing to it directly corrupts the state.
+    /// Call [`State::reload`] after a swap.
     pub fn store_mut(&mut self) -> &mut S {
         &mut self.store
     }
 
-    /// The store.
+    /// Returns the store.
     pub fn store(&self) -> &S {
         &self.store
     }
 
-    /// Gives the store back; what is not committed is lost.
+    /// Returns the store, discarding uncommitted writes.
     pub fn into_store(self) -> S {
         self.store
     }
 
-    /// Index of the last command applied.
+    /// Returns the index of the last applied command.
     pub fn applied(&self) -> u64 {
         self.meta.applied
     }
 
-    /// Term (ballot, epoch) of that command.
+    /// Returns the term (ballot, epoch) of the last applied command.
     pub fn applied_term(&self) -> u64 {
         self.meta.term
     }
 
-    /// The revision, buffered writes included.
+    /// Returns the revision, including buffered writes.
     pub fn revision(&self) -> i64 {
         self.meta.revision
     }
 
-    /// The last compaction's revision, 0 before the first.
+    /// Returns the compacted revision, or 0 before the first compaction.
     pub fn compacted(&self) -> i64 {
         self.meta.compacted
     }
 
-    /// The lease clock, ms: the latest that a command carried.
+    /// Returns the highest lease clock that any command carried, in milliseconds.
     pub fn lease_clock(&self) -> u64 {
         self.meta.lease_clock
     }
 
-    /// The members.
+    /// Returns the members.
     pub fn members(&self) -> &BTreeMap<NodeId, MemberInfo> {
         &self.members
     }
 
-    /// The alarms that are raised.
+    /// Returns the active alarms.
     pub fn alarms(&self) -> &BTreeSet<(NodeId, AlarmKind)> {
         &self.alarms
     }
 
-    /// Bytes of all versions that are readable at some revision: keys, values
-    /// and a fixed overhead each. The same on every member, whatever the store
-    /// and the progress of compactions.
+    /// Returns the bytes of all readable versions: keys, values and a fixed overhead each. The
+    /// result is the same on every member, regardless of the store and of sweep progress.
     pub fn logical_size(&self) -> u64 {
         self.meta.logical_size()
     }
 
-    /// What the store takes up.
+    /// Returns the store's disk and memory use.
     pub fn size(&self) -> StoreSize {
         self.store.size()
     }
 
-    /// Unless that is known or on its way: what finds out how many keys there are in any range.
-    /// Call it after a commit, run it anywhere, and give the outcome to [`State::counted`].
+    /// Returns a task that builds the key count index, unless one was already started. Call this
+    /// after a commit, run the task on any thread, and pass its result to [`State::counted`].
     pub fn count_keys(&mut self) -> Option<Count> {
         matches!(self.tallied, Tallied::Not).then(|| {
             self.counts_begun += 1;
@@ -222,13 +221,13 @@ impl<S: Store> State<S> {
         })
     }
 
-    /// From now on the number of keys in a range is known without looking at them.
+    /// Installs the key count index, so that counting a range needs no full scan.
     pub fn counted(&mut self, counted: Counted) -> Result<(), StoreError> {
         let missed = match &mut self.tallied {
             Tallied::Counting(number, missed) if *number == counted.number => {
                 std::mem::take(missed)
             }
-            // It began anew meanwhile.
+            // The count was restarted in the meantime.
             _ => return Ok(()),
         };
         let Ok(tally) = counted.found else {
@@ -242,7 +241,7 @@ impl<S: Store> State<S> {
         Ok(())
     }
 
-    /// A reader of what is committed, for any thread.
+    /// Returns a reader of the committed state, usable from any thread.
     pub fn reader(&self) -> Reader<S::View> {
         self.reader.clone()
     }
@@ -254,28 +253,27 @@ impl<S: Store> State<S> {
         }
     }
 
-    /// What was staged by [`State::stage_boundary`] with the snapshot that the
-    /// content began with, if it began with one.
+    /// Returns the value staged by [`State::stage_boundary`], if the state came from a snapshot.
     pub fn boundary(&self) -> Result<Option<Bytes>, StoreError> {
         self.view.get(Space::Meta, meta::BOUNDARY)
     }
 
-    /// Adds to the staged content where it stands in the log (the driver's
-    /// bytes): they become durable together, so that a crash right after the
-    /// swap leaves no state whose place nobody knows.
+    /// Adds the snapshot's log position (opaque bytes from the driver) to the staging area. Both
+    /// become durable together, so a crash right after the swap cannot leave a state with an
+    /// unknown position.
     pub fn stage_boundary(&mut self, boundary: Bytes) -> Result<(), StoreError> {
         let key = Bytes::from_static(meta::BOUNDARY);
         self.store.stage_put(vec![(Space::Meta, key, boundary)])
     }
 
-    /// The store with the buffer over it.
+    /// Returns the store's view with the write buffer overlaid.
     pub(crate) fn overlay(&self) -> Overlay<'_, S::View> {
         Overlay { base: &self.view, writes: &self.writes }
     }
 
-    /// Applies the command at `index`. The outer error is the store's and
-    /// fatal; the inner one refuses the command. The effect is buffered:
-    /// later commands see it, readers after [`State::commit`].
+    /// Applies the command at `index`. The outer error is a fatal store error, and the inner error
+    /// rejects the command. The effect is buffered: later commands see it at once, and readers
+    /// after [`State::commit`].
     pub fn apply(
         &mut self,
         index: u64,
@@ -310,7 +308,7 @@ impl<S: Store> State<S> {
             Command::Part(step) => self.apply_part(step),
             Command::Znodes(writes) => self.apply_znodes(writes),
             Command::Users(change) => Ok(self.change_users(change).map_err(Error::Users)),
-            // Decoding refuses one within another.
+            // The decoder rejects nested `Checked` commands.
             Command::Checked { .. } => Ok(Err(Error::Users(UsersError::Stale))),
             Command::Put(req) => self.apply_put(req),
             Command::Delete(req) => self.apply_delete(req).map(Ok),
@@ -345,16 +343,16 @@ impl<S: Store> State<S> {
         }
     }
 
-    /// Moves the applied index over an entry that is no command.
+    /// Advances the applied index past an entry that is not a command.
     pub fn skip(&mut self, index: u64, term: u64) {
-        // A change of the membership brings several commands in one entry.
+        // A membership change carries several commands in one entry.
         assert!(index >= self.meta.applied, "entry {index} comes late");
         self.meta.applied = index;
         self.meta.term = term;
     }
 
-    /// Commits what was applied since the last commit, with the applied index,
-    /// in one batch; then readers see it. Returns the revisions made.
+    /// Commits the buffered writes and the applied index in one batch, and publishes them. Returns
+    /// the new revisions.
     pub fn commit(&mut self) -> Result<Vec<Revision>, StoreError> {
         if planted("state: the applied index is stored apart from the data") {
             let apart = Meta { applied: self.meta.applied.saturating_sub(1), ..self.meta.clone() };
@@ -386,7 +384,7 @@ impl<S: Store> State<S> {
         ));
     }
 
-    /// What the alarms leave allowed.
+    /// Rejects a command that an active alarm forbids.
     fn admit(&self, command: &Command) -> Result<(), Error> {
         if self.alarms.is_empty() {
             return Ok(());
@@ -462,7 +460,7 @@ impl<S: Store> State<S> {
 
     pub(crate) fn remove_member(&mut self, id: NodeId) {
         Arc::make_mut(&mut self.members).remove(&id);
-        // Nobody is left to clear its alarms.
+        // A removed member cannot clear its own alarms.
         let alarms = Arc::make_mut(&mut self.alarms);
         alarms.retain(|(member, _)| *member != id);
         let record = meta::encode_alarms(&self.alarms);
@@ -475,7 +473,7 @@ impl<S: Store> State<S> {
         self.writes.put(Space::Meta, Bytes::from_static(meta::MEMBERS), record);
     }
 
-    /// Answers a read over the buffer: what the next command would see.
+    /// Executes a range request, including buffered writes.
     pub fn range(&self, req: &RangeRequest) -> Result<Result<RangeResult, Error>, StoreError> {
         let view = self.overlay();
         let (revision, compacted) = (self.meta.revision, self.meta.compacted);
@@ -483,7 +481,7 @@ impl<S: Store> State<S> {
     }
 }
 
-/// What is held in memory and shared with readers.
+/// The in-memory state shared with readers.
 struct Known<'a> {
     members: &'a Arc<BTreeMap<NodeId, MemberInfo>>,
     alarms: &'a Arc<BTreeSet<(NodeId, AlarmKind)>>,
@@ -521,8 +519,8 @@ fn publication<V>(
     }
 }
 
-/// Whether a command does what somebody asked for, who needs a right for it. The others come
-/// from the members themselves.
+/// Returns whether a command is a client request that needs authorization. All others originate
+/// from members.
 fn is_asked_for(command: &Command) -> bool {
     match command {
         Command::Put(_)
@@ -537,7 +535,7 @@ fn is_asked_for(command: &Command) -> bool {
     }
 }
 
-/// Whether a transaction may put, in whatever branch.
+/// Returns whether any branch of a transaction contains a put.
 fn puts(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match op {
         Op::Put(_) => true,

@@ -1,12 +1,12 @@
-//! What the state needs from storage: an ordered map in a few key spaces, with
-//! atomic batches, pinned views, and a staging area for snapshots.
+//! The storage interface: an ordered map with several key spaces, atomic batches, pinned views, and
+//! a staging area for snapshots.
 //!
 //! **Invariants of an implementation** (`conformance` checks them)
-//! - A batch is seen whole or not at all, by views and after a crash.
-//! - A view never changes after it was taken, whatever is committed later.
-//! - After a crash the store is what it was after some commit at or after the
-//!   last finished sync; nothing in between is missing (prefix consistency).
-//! - A staged content replaces the present one durably and at once.
+//! - A batch is atomic, both for views and across a crash.
+//! - A view is unaffected by later commits.
+//! - After a crash, the store holds the state as of some commit at or after the last completed
+//!   sync, without gaps (prefix consistency).
+//! - Staged content replaces the current content atomically and durably.
 
 use bytes::Bytes;
 use std::cell::Cell;
@@ -16,23 +16,22 @@ use std::fmt;
 #[repr(u8)]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Space {
-    /// A handful of records about the whole: applied index, revision, members.
+    /// Metadata, such as the applied index, revision and members.
     Meta = 0,
     /// User key to its live pair.
     Latest = 1,
-    /// (revision, sub-revision) to the event: what watchers of the past read.
+    /// (revision, sub-revision) to the event, for watchers that read history.
     History = 2,
-    /// (user key, revision descending) to the revision that superseded it:
-    /// what reads at an old revision need beside `Latest`.
+    /// (user key, revision descending) to the superseding revision, for reads at past revisions.
     Versions = 3,
-    /// Lease id to its times.
+    /// Lease ID to its TTL and expiry.
     Leases = 4,
     /// (lease id, user key): the keys bound to a lease.
     LeaseKeys = 5,
 }
 
 impl Space {
-    /// All of them, in the order of their numbers.
+    /// All spaces, in numeric order.
     pub const ALL: [Space; 6] = [
         Space::Meta,
         Space::Latest,
@@ -42,19 +41,19 @@ impl Space {
         Space::LeaseKeys,
     ];
 
-    /// The space with this number.
+    /// Returns the space with this number.
     pub fn from_u8(number: u8) -> Option<Space> {
         Space::ALL.get(usize::from(number)).copied()
     }
 }
 
-/// Storage failed or holds what we never wrote. The state in memory must not
-/// be used any more: reopen it from what is on disk.
+/// A storage failure or data corruption. The in-memory state must be discarded and reopened from
+/// disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StoreError {
-    /// What was being done, where and what went wrong.
+    /// The operation, its location and the cause of the failure.
     pub what: String,
-    /// What a person can do about it.
+    /// Advice for the operator.
     pub remedy: &'static str,
 }
 
@@ -62,17 +61,17 @@ const DAMAGED: &str = "the data of this member are damaged or were written by a 
                        with --rebuild to fetch everything from its peers, or restore a snapshot";
 
 impl StoreError {
-    /// The bytes found are not what this code writes.
+    /// Creates an error for corrupt or unrecognized data.
     pub fn corrupt(what: impl Into<String>) -> StoreError {
         StoreError { what: what.into(), remedy: DAMAGED }
     }
 
-    /// Whether what was found is not what this code writes.
+    /// Returns whether the error reports corrupt or unrecognized data.
     pub fn is_damage(&self) -> bool {
         self.remedy == DAMAGED
     }
 
-    /// The disk or the storage library refused.
+    /// Creates an error for a failure of the disk or storage library.
     pub fn io(what: impl Into<String>) -> StoreError {
         StoreError {
             what: what.into(),
@@ -95,47 +94,47 @@ impl From<synod_base::codec::Malformed> for StoreError {
     }
 }
 
-/// A key with its value, or why it could not be read.
+/// A key and its value, or a read error.
 pub type Item = Result<(Bytes, Bytes), StoreError>;
 
-/// Pairs in the order they were asked for.
+/// An iterator over pairs in the requested order.
 pub type Pairs<'a> = Box<dyn Iterator<Item = Item> + 'a>;
 
-/// Removed pairs that a thread may pass over for which others wait.
+/// Maximum tombstones that a latency-sensitive thread may skip.
 pub(crate) const PASSED_MAX: usize = 10_000;
 
-/// How many removed pairs somebody may still pass over who must not take long. A store keeps what was
-/// removed for a while: behind a long deletion, the next pair may be a million of them away.
+/// A budget of tombstones that a latency-sensitive scan may skip. A store retains tombstones for a
+/// while, so after a large deletion the next live pair may be a million entries away.
 #[derive(Debug)]
 pub struct Steps(Cell<usize>);
 
 impl Steps {
-    /// So many.
+    /// Creates a budget of `most` tombstones.
     pub fn new(most: usize) -> Steps {
         Steps(Cell::new(most))
     }
 
-    /// Passes over one, unless that is too many.
+    /// Charges one tombstone. Returns `false` if the budget is exhausted.
     pub fn take(&self) -> bool {
         let left = self.0.get();
         self.0.set(left.saturating_sub(1));
         left > 0
     }
 
-    /// Whether all that was read with them is whole.
+    /// Returns whether budget remains, which means that no scan was cut short.
     pub fn were_enough(&self) -> bool {
         self.0.get() > 0
     }
 }
 
-/// Reading an ordered map in key spaces.
+/// Read access to an ordered map with key spaces.
 pub trait Read {
-    /// The value of a key.
+    /// Returns the value of a key.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
-    /// The pairs from `from` (inclusive) to `to` (exclusive; `None`: to the
-    /// end of the space), backwards if `reverse`. With steps, they end early once none are left;
-    /// a store that keeps nothing of what was removed needs none.
+    /// Iterates from `from` (inclusive) to `to` (exclusive, or the end of the space for `None`),
+    /// backwards if `reverse`. The scan ends early if `steps` runs out. A store without tombstones
+    /// may ignore `steps`.
     fn pairs<'a>(
         &'a self,
         space: Space,
@@ -145,7 +144,7 @@ pub trait Read {
         steps: Option<&'a Steps>,
     ) -> Pairs<'a>;
 
-    /// All pairs of such a range.
+    /// Like [`Read::pairs`], without a tombstone budget.
     fn scan<'a>(
         &'a self,
         space: Space,
@@ -156,7 +155,7 @@ pub trait Read {
         self.pairs(space, from, to, reverse, None)
     }
 
-    /// How many keys there are in such a range.
+    /// Counts the keys in a range.
     fn count(&self, space: Space, from: &[u8], to: Option<&[u8]>) -> Result<u64, StoreError> {
         let mut n = 0;
         for item in self.scan(space, from, to, false) {
@@ -167,7 +166,7 @@ pub trait Read {
     }
 }
 
-/// What is read through it takes no more than these steps.
+/// A view whose scans share one tombstone budget.
 pub(crate) struct Brief<'v, V> {
     pub(crate) view: &'v V,
     pub(crate) steps: &'v Steps,
@@ -198,7 +197,7 @@ impl<T: Read + Clone + Send + Sync + 'static> View for T {}
 /// Changes that take effect together. No key occurs twice.
 #[derive(Clone, Default, Debug)]
 pub struct Batch {
-    /// What is set (or removed, where the value is `None`).
+    /// The writes. A value of `None` removes the key.
     pub ops: Vec<(Space, Bytes, Option<Bytes>)>,
 }
 
@@ -208,43 +207,43 @@ impl Batch {
         self.ops.push((space, key.into(), Some(value.into())));
     }
 
-    /// Removes a key; a missing one is fine.
+    /// Removes a key, if it exists.
     pub fn remove(&mut self, space: Space, key: impl Into<Bytes>) {
         self.ops.push((space, key.into(), None));
     }
 }
 
-/// What a store takes up.
+/// A store's resource use.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct StoreSize {
     /// Bytes in files (0 for a store in memory).
     pub on_disk: u64,
     /// Bytes in buffers and caches, as far as the store knows.
     pub in_memory: u64,
-    /// What its upkeep has before it.
+    /// Pending background maintenance.
     pub backlog: Backlog,
 }
 
-/// What a store's upkeep has before it.
+/// A store's pending background maintenance.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct Backlog {
     /// Sorted runs that wait to be merged.
     pub runs: u64,
-    /// Full buffers that wait to be written.
+    /// Full buffers that wait to be flushed.
     pub buffers: u64,
-    /// How long commits were held back for it so far, µs.
+    /// Total time that commits were throttled, in microseconds.
     pub slowed_us: u64,
 }
 
-/// Makes durable what was committed before it was made; may run elsewhere.
+/// A task that makes durable all commits before its creation. It may run on another thread.
 pub type Syncer = Box<dyn FnOnce() -> Result<(), StoreError> + Send>;
 
-/// Storage of one cell's state. One owner writes; views read beside it.
+/// The storage for one cell's state, with a single writer and concurrent views.
 pub trait Store: Send + 'static {
     /// See [`View`].
     type View: View;
 
-    /// The state after the last commit, pinned.
+    /// Returns a pinned view of the last commit.
     fn view(&self) -> Self::View;
 
     /// Applies a batch atomically. It need not be durable yet.
@@ -255,16 +254,15 @@ pub trait Store: Send + 'static {
         self.syncer()()
     }
 
-    /// Does what [`Store::sync`] does, but elsewhere: everything committed
-    /// before this call is durable once the returned function has succeeded,
-    /// while commits go on.
+    /// Returns a task that performs [`Store::sync`] concurrently with further commits. Everything
+    /// committed before this call is durable once the task succeeds.
     fn syncer(&self) -> Syncer;
 
-    /// What it takes up.
+    /// Returns the store's resource use.
     fn size(&self) -> StoreSize;
 
-    /// Whether its own upkeep is behind, so that work which can wait should: more of it
-    /// now would make commits wait.
+    /// Returns whether background maintenance is behind. Deferrable work should then wait, because
+    /// it would stall commits.
     fn is_behind(&self) -> bool {
         false
     }
@@ -275,8 +273,8 @@ pub trait Store: Send + 'static {
     /// Adds pairs to the staging area. Fastest in ascending order of space and key.
     fn stage_put(&mut self, pairs: Vec<(Space, Bytes, Bytes)>) -> Result<(), StoreError>;
 
-    /// Makes the staging area the content, atomically and durably. Views taken
-    /// before keep what they show.
+    /// Replaces the content with the staging area, atomically and durably. Existing views are
+    /// unaffected.
     fn stage_swap(&mut self) -> Result<(), StoreError>;
 
     /// Drops the staging area, if there is one.

@@ -1,26 +1,24 @@
-//! How many live keys there are in any range, without looking at them: a tree of buckets with
-//! their numbers, beside the keyspace and in memory only.
+//! An in-memory index that counts the live keys in any range without a full scan: a tree of buckets
+//! with key counts.
 //!
-//! It is made once by looking at all keys ([`Count`], beside everything else) and kept up to date
-//! from then on. Where it is not there yet, keys are counted one by one; the numbers are the same.
+//! A background scan ([`Count`]) builds it once, and each write then updates it. Until it is built,
+//! keys are counted one by one, with the same results.
 //!
 //! **Invariants**
-//! - A bucket reaches from its first key to that of the next one, the first bucket from the
-//!   beginning of the keyspace (its own first key is never looked at). So any bucket without keys
-//!   can be left out.
-//! - An entry's number is the sum of those below it. All leaves are at one depth.
-//! - Cloning costs nothing; a change after that copies the path to its bucket.
+//! - A bucket spans from its first key to the next bucket's. The first bucket starts at the
+//!   beginning of the keyspace (its first key is ignored), so any empty bucket can be dropped.
+//! - An entry's count is the sum of its children's. All leaves are at the same depth.
+//! - Cloning is O(1). A later change copies the path to its bucket.
 
 use crate::store::{PASSED_MAX, Read, Space, Steps, StoreError, View};
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// Most entries of a node.
+/// Maximum entries per node.
 const FANOUT: usize = 32;
-/// A bucket with more keys is cut in two. Half of a bucket is looked at where a range begins or
-/// ends within it.
+/// A bucket with more keys is split. A range boundary costs a scan of half a bucket on average.
 const BUCKET_MAX: u64 = 256;
-/// Changes that may come while the keys are counted; with more it begins anew.
+/// Maximum changes buffered during the initial scan. With more, the scan restarts.
 const MISSED_MAX: usize = 1 << 20;
 
 #[derive(Clone)]
@@ -32,7 +30,6 @@ struct Entry {
 
 type Node = Vec<Entry>;
 
-/// See the file's header.
 #[derive(Clone, Default)]
 pub(crate) struct Tally {
     root: Arc<Node>,
@@ -40,12 +37,12 @@ pub(crate) struct Tally {
 
 /// The bucket that a key belongs to.
 struct Bucket {
-    /// Its bounds; without the latter it is the last one.
+    /// The bounds. `to` is `None` for the last bucket.
     from: Bytes,
     to: Option<Bytes>,
-    /// How many keys it has.
+    /// The number of keys in the bucket.
     keys: u64,
-    /// How many keys there are before it.
+    /// The number of keys before the bucket.
     before: u64,
 }
 
@@ -53,7 +50,7 @@ fn place(node: &Node, key: &[u8]) -> usize {
     node.partition_point(|entry| &entry.first[..] <= key).saturating_sub(1)
 }
 
-/// Cuts off the upper half of a node that grew too large.
+/// Splits off the upper half of an overfull node.
 fn split(node: &mut Node) -> Option<Entry> {
     (node.len() > FANOUT).then(|| entry_of(node.split_off(FANOUT / 2)))
 }
@@ -63,7 +60,7 @@ fn entry_of(node: Node) -> Entry {
     Entry { first: node[0].first.clone(), keys, below: Some(Arc::new(node)) }
 }
 
-/// Adds a key to its bucket, or takes one away; gives the number of its keys.
+/// Increments or decrements the count of a key's bucket, and returns the new count.
 fn count(node: &mut Node, key: &[u8], created: bool) -> u64 {
     let at = place(node, key);
     let entry = &mut node[at];
@@ -78,7 +75,7 @@ fn count(node: &mut Node, key: &[u8], created: bool) -> u64 {
     keys
 }
 
-/// Cuts a bucket in two: what is below `first` keeps so many keys.
+/// Splits a bucket at `first`, leaving `lower` keys in the lower half.
 fn cut(node: &mut Node, first: &Bytes, lower: u64) -> Option<Entry> {
     let at = place(node, first);
     let entry = &mut node[at];
@@ -99,12 +96,12 @@ fn cut(node: &mut Node, first: &Bytes, lower: u64) -> Option<Entry> {
 }
 
 impl Tally {
-    /// How many keys there are.
+    /// Returns the total number of keys.
     pub(crate) fn len(&self) -> u64 {
         self.root.iter().map(|entry| entry.keys).sum()
     }
 
-    /// A key was created, or deleted; whether its bucket is to be cut.
+    /// Records a key's creation or deletion, and returns whether its bucket must be split.
     fn count(&mut self, key: &[u8], created: bool) -> bool {
         let root = Arc::make_mut(&mut self.root);
         if root.is_empty() {
@@ -119,7 +116,6 @@ impl Tally {
         created && keys > BUCKET_MAX
     }
 
-    /// The bucket of a key.
     fn bucket(&self, key: &[u8]) -> Bucket {
         let mut found = Bucket { from: Bytes::new(), to: None, keys: 0, before: 0 };
         let mut next = Some(&self.root);
@@ -139,7 +135,7 @@ impl Tally {
         found
     }
 
-    /// Cuts the bucket that holds `first`: `lower` of its keys are before that.
+    /// Splits the bucket that contains `first`, leaving `lower` keys in the lower half.
     fn cut(&mut self, first: &Bytes, lower: u64) {
         let root = Arc::make_mut(&mut self.root);
         if let Some(upper) = cut(root, first, lower) {
@@ -148,13 +144,13 @@ impl Tally {
         }
     }
 
-    /// How many keys there are below this one.
+    /// Counts the keys below `key`.
     fn rank(&self, view: &impl Read, key: &[u8]) -> Result<u64, StoreError> {
         let bucket = self.bucket(key);
         Ok(bucket.before + view.count(Space::Latest, &bucket.from, Some(key))?)
     }
 
-    /// How many keys there are in a range. `view`: the keyspace that this was kept up to date with.
+    /// Counts the keys in a range. `view` must be the keyspace that this index tracks.
     pub(crate) fn within(
         &self,
         view: &impl Read,
@@ -169,25 +165,26 @@ impl Tally {
     }
 }
 
-/// What the state has of its tally.
+/// The build status of the key count index.
 pub(crate) enum Tallied {
-    /// Nothing yet.
+    /// Not started.
     Not,
-    /// The [`Count`] of this number looks; since then these keys were created (or deleted).
+    /// The [`Count`] of this generation is running, and these keys were created or deleted since it
+    /// started.
     Counting(u64, Vec<(Bytes, bool)>),
-    /// The keys could not all be read.
+    /// The scan hit a read error.
     Failed,
-    /// It is up to date, but for these buckets, which are to be cut.
+    /// Up to date. The buckets of these keys still need splitting.
     Known(Tally, Vec<Bytes>),
 }
 
 impl Tallied {
-    /// What readers may use.
+    /// Returns the index if it is ready.
     pub(crate) fn known(&self) -> Option<&Tally> {
         if let Tallied::Known(tally, _) = self { Some(tally) } else { None }
     }
 
-    /// A key was created, or deleted.
+    /// Records a key's creation or deletion.
     pub(crate) fn note(&mut self, key: &Bytes, created: bool) {
         match self {
             Tallied::Not | Tallied::Failed => {}
@@ -202,7 +199,7 @@ impl Tallied {
     }
 }
 
-/// Cuts what has grown too large, as the keyspace is now.
+/// Splits overfull buckets according to the current keyspace.
 pub(crate) fn settle(tallied: &mut Tallied, view: &impl Read) -> Result<(), StoreError> {
     let Tallied::Known(tally, full) = tallied else { return Ok(()) };
     let steps = Steps::new(PASSED_MAX);
@@ -219,19 +216,19 @@ pub(crate) fn settle(tallied: &mut Tallied, view: &impl Read) -> Result<(), Stor
         }
     }
     if !steps.were_enough() {
-        // Keys were written again where many had been removed. To count all of them anew holds nobody up.
+        // There are too many tombstones to scan here. A background rebuild blocks no one.
         *tallied = Tallied::Not;
     }
     Ok(())
 }
 
-/// Looks at all keys, to know from then on how many there are in any range. It may take long.
+/// A task that scans all keys to build the key count index. It can be slow.
 pub struct Count {
     number: u64,
     look: Box<dyn FnOnce() -> Result<Tally, StoreError> + Send>,
 }
 
-/// What a [`Count`] found.
+/// The result of a [`Count`].
 pub struct Counted {
     pub(crate) number: u64,
     pub(crate) found: Result<Tally, StoreError>,
@@ -260,7 +257,7 @@ impl Count {
         Count { number, look }
     }
 
-    /// Counts.
+    /// Runs the scan.
     pub fn run(self) -> Counted {
         Counted { number: self.number, found: (self.look)() }
     }

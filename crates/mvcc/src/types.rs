@@ -1,4 +1,4 @@
-//! The words of the keyspace: pairs, requests, commands, outcomes, errors.
+//! The keyspace's data types: pairs, requests, commands, outcomes and errors.
 
 use crate::cells::{CellsChange, CellsError};
 use crate::parts::{PartOutcome, PartStep};
@@ -7,7 +7,7 @@ use crate::znode::{ZnodeAnswer, ZnodeWrites};
 use bytes::Bytes;
 use synod_base::NodeId;
 
-/// A key with its value and history, as clients see it.
+/// A key with its value and metadata, as clients see it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KeyValue {
     /// The key, never empty.
@@ -20,21 +20,21 @@ pub struct KeyValue {
     pub version: i64,
     /// The value.
     pub value: Bytes,
-    /// The lease it is bound to, or 0.
+    /// The attached lease, or 0.
     pub lease: i64,
 }
 
-/// A range of keys as etcd writes it: `end` empty: the one key; `end` = `\0`:
-/// all from `key` on; otherwise `[key, end)`.
+/// A key range in etcd's notation. An empty `end` selects a single key, and `\0` selects all keys
+/// from `key` on. Otherwise the range is `[key, end)`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KeyRange {
     /// First key.
     pub key: Bytes,
-    /// See above.
+    /// The exclusive end, or one of the two special values.
     pub end: Bytes,
 }
 
-/// How a range is sorted before the limit is applied.
+/// The field to sort by before the limit is applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum SortTarget {
     /// By key.
@@ -53,7 +53,7 @@ pub enum SortTarget {
 /// Direction of a sort.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum SortOrder {
-    /// As stored (by key), but ascending when another target than the key is named.
+    /// Key order, or ascending if the sort target is not the key.
     #[default]
     None,
     /// Ascending.
@@ -65,11 +65,11 @@ pub enum SortOrder {
 /// A read.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RangeRequest {
-    /// Which keys.
+    /// The keys to read.
     pub range: KeyRange,
-    /// Most pairs returned; 0: no limit.
+    /// Maximum number of pairs to return, or 0 for no limit.
     pub limit: i64,
-    /// At which revision; 0 (or less): the present.
+    /// The revision to read at. 0 or less means the latest.
     pub revision: i64,
     /// Sort direction.
     pub order: SortOrder,
@@ -79,24 +79,24 @@ pub struct RangeRequest {
     pub keys_only: bool,
     /// Only count.
     pub count_only: bool,
-    /// Filters; 0: none.
+    /// Lower bound on the modification revision, or 0 for none.
     pub min_mod_revision: i64,
-    /// See `min_mod_revision`.
+    /// Upper bound on the modification revision, or 0 for none.
     pub max_mod_revision: i64,
-    /// See `min_mod_revision`.
+    /// Lower bound on the create revision, or 0 for none.
     pub min_create_revision: i64,
-    /// See `min_mod_revision`.
+    /// Upper bound on the create revision, or 0 for none.
     pub max_create_revision: i64,
 }
 
-/// What a read found.
+/// The result of a read.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RangeResult {
     /// The pairs.
     pub kvs: Vec<KeyValue>,
-    /// Whether the limit cut some off.
+    /// Whether the limit truncated the result.
     pub more: bool,
-    /// Keys in the range, whatever the limit.
+    /// The number of keys in the range, regardless of the limit.
     pub count: i64,
 }
 
@@ -120,13 +120,13 @@ pub struct PutRequest {
 /// A deletion.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct DeleteRequest {
-    /// Which keys.
+    /// The keys to delete.
     pub range: KeyRange,
-    /// Return what was deleted.
+    /// Return the deleted pairs.
     pub prev_kv: bool,
 }
 
-/// What a comparison looks at, with the operand.
+/// The field that a comparison tests, with the operand.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CompareTarget {
     /// The version.
@@ -141,7 +141,7 @@ pub enum CompareTarget {
     Lease(i64),
 }
 
-/// The relation that a comparison asks for: stored RELATION operand.
+/// A comparison operator, with the stored field on the left.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CompareResult {
     /// Equal.
@@ -159,9 +159,9 @@ pub enum CompareResult {
 pub struct Compare {
     /// The keys; all of them must satisfy it.
     pub range: KeyRange,
-    /// What is compared.
+    /// The field and operand.
     pub target: CompareTarget,
-    /// How.
+    /// The operator.
     pub result: CompareResult,
 }
 
@@ -183,26 +183,26 @@ pub enum Op {
 pub struct TxnRequest {
     /// The conditions.
     pub compare: Vec<Compare>,
-    /// Done when they hold.
+    /// The operations to run if all conditions hold.
     pub success: Vec<Op>,
-    /// Done otherwise.
+    /// The operations to run otherwise.
     pub failure: Vec<Op>,
 }
 
-/// What one operation of a transaction answered.
+/// The result of one operation in a transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum OpResult {
     /// See [`RangeResult`].
     Range(RangeResult),
-    /// The previous pair, where asked for.
+    /// The previous pair, if requested.
     Put(Option<KeyValue>),
-    /// How many were deleted, and which, where asked for.
+    /// The number of deleted pairs, and the pairs if requested.
     Delete(i64, Vec<KeyValue>),
-    /// The nested transaction's.
+    /// The result of a nested transaction.
     Txn(TxnResult),
 }
 
-/// What a transaction answered.
+/// The result of a transaction.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TxnResult {
     /// Whether the conditions held.
@@ -221,21 +221,21 @@ pub enum AlarmKind {
     Corrupt,
 }
 
-/// A member's addresses; part of the state, so that every node tells the same.
+/// A member's addresses. They are replicated so that every node reports the same.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MemberInfo {
-    /// Who.
+    /// The member's ID.
     pub id: NodeId,
-    /// Its name; empty until it has started.
+    /// The member's name, empty until it has started.
     pub name: String,
-    /// Where peers reach it.
+    /// The URLs for peers.
     pub peer_urls: Vec<String>,
-    /// Where clients reach it.
+    /// The URLs for clients.
     pub client_urls: Vec<String>,
 }
 
-/// What is agreed on. Encoded once by the proposer ([`Command::encode`]) and
-/// kept as those bytes through journal and peers.
+/// A replicated command. The proposer encodes it once ([`Command::encode`]), and the journal and
+/// peers carry those bytes unchanged.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Command {
     /// See [`PutRequest`].
@@ -244,89 +244,87 @@ pub enum Command {
     Delete(DeleteRequest),
     /// See [`TxnRequest`].
     Txn(TxnRequest),
-    /// Forget superseded versions at and below this revision.
+    /// Discards the versions superseded at or below this revision.
     Compact {
         /// The revision.
         revision: i64,
     },
-    /// Make a lease. `id` is not 0: the door draws it.
+    /// Creates a lease. The API layer picks a nonzero `id`.
     LeaseGrant {
-        /// Its id.
+        /// The lease ID.
         id: i64,
-        /// Seconds.
+        /// The TTL in seconds.
         ttl: i64,
         /// The leader's lease clock, ms; stamped by the leader.
         clock: u64,
     },
-    /// End a lease at a client's wish, deleting its keys.
+    /// Revokes a lease at a client's request and deletes its keys.
     LeaseRevoke {
-        /// Which.
+        /// The lease ID.
         id: i64,
     },
-    /// Start these leases' time over.
+    /// Restarts the TTL of these leases.
     LeaseRenew {
-        /// Which; unknown ones are passed over.
+        /// The lease IDs. Unknown ones are skipped.
         ids: Vec<i64>,
         /// The leader's lease clock, ms.
         clock: u64,
     },
-    /// End those of these leases whose time is up at `clock` (a renewal that
-    /// was agreed on earlier saves them), deleting their keys in one revision
-    /// per lease.
+    /// Ends the listed leases that have expired at `clock`, deleting their keys in one revision per
+    /// lease. A renewal earlier in the log saves a lease.
     LeaseExpire {
         /// Candidates.
         ids: Vec<i64>,
         /// The leader's lease clock, ms.
         clock: u64,
     },
-    /// Move the lease clock on, so that a restart of everybody does not give
-    /// leases their time back.
+    /// Advances the lease clock, so that a full cluster restart does not extend leases.
     LeaseClock {
         /// The leader's lease clock, ms.
         clock: u64,
     },
-    /// Raise or clear an alarm.
+    /// Raises or clears an alarm.
     Alarm {
-        /// Raise (or clear).
+        /// `true` to raise the alarm, `false` to clear it.
         raise: bool,
-        /// Whose.
+        /// The affected member.
         member: NodeId,
-        /// Which.
+        /// The kind of alarm.
         kind: AlarmKind,
     },
-    /// Change the directory of cells. Only the first cell has one.
+    /// Changes the cell directory, which only the first cell has.
     Cells(CellsChange),
-    /// A step of a transaction over several cells.
+    /// A step of a cross-cell transaction.
     Part(PartStep),
-    /// Change ZooKeeper's tree.
+    /// Changes the ZooKeeper tree.
     Znodes(ZnodeWrites),
-    /// Change users or roles.
+    /// Changes users or roles.
     Users(UsersChange),
-    /// Do this unless users or roles have changed since it was found to be allowed.
+    /// Applies a command unless users or roles have changed since it was authorized.
     Checked {
-        /// [`Users::revision`](crate::Users::revision) then.
+        /// The [`Users::revision`](crate::Users::revision) at authorization.
         revision: u64,
-        /// What.
+        /// The authorized command.
         command: Box<Command>,
     },
-    /// Take note of a member with its addresses.
+    /// Adds or replaces a member and its addresses.
     MemberSet(MemberInfo),
-    /// Forget a member's addresses.
+    /// Removes a member's addresses.
     MemberRemove(NodeId),
-    /// Set the addresses of a member that is known: it may have been removed since.
+    /// Updates a member's addresses, unless the member has been removed in the meantime.
     MemberUpdate(MemberInfo),
 }
 
-/// What a command answered.
+/// The result of a command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// The previous pair, where asked for.
+    /// The previous pair, if requested.
     Put(Option<KeyValue>),
-    /// How many, and which, where asked for.
+    /// The number of deleted pairs, and the pairs if requested.
     Delete(i64, Vec<KeyValue>),
     /// See [`TxnResult`].
     Txn(TxnResult),
-    /// Done, with nothing to tell.
+    /// Success without a result.
     Done,
     /// The lease's granted time to live in seconds.
     LeaseGranted(i64),
@@ -338,32 +336,32 @@ pub enum Outcome {
     Znodes(Vec<ZnodeAnswer>),
 }
 
-/// Operations that were applied since the state was opened, whoever asked for them.
+/// Counts of the operations applied since the state was opened, from any source.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct OpCounts {
     /// Ranges within transactions that write.
     pub ranges: u64,
-    /// Puts, those within transactions too.
+    /// Puts, including those in transactions.
     pub puts: u64,
-    /// The same of deletes (each of a range).
+    /// Range deletes, including those in transactions.
     pub deletes: u64,
-    /// Transactions of more than one of these.
+    /// Transactions with more than one operation.
     pub txns: u64,
     /// Leases that were granted.
     pub leases_granted: u64,
-    /// Those renewed, each time.
+    /// Lease renewals.
     pub leases_renewed: u64,
-    /// Those that ended, by whatever.
+    /// Leases that ended for any reason.
     pub leases_ended: u64,
-    /// Those of them whose time was up.
+    /// Leases that ended by expiry.
     pub leases_expired: u64,
 }
 
-/// Bytes of the longest key that can be put (etcd has no bound but a request's size). A store's
-/// key may be twice as long, and a few bytes more; it takes up to 65,535.
+/// Maximum length of a written key, in bytes (etcd limits only the request size). Escaping can
+/// double a key and adds a suffix, and the store accepts at most 65,535 bytes.
 pub const KEY_BYTES_MAX: usize = 32_000;
 
-/// Why a request was refused; nothing was changed by it.
+/// The reason a request was rejected. A rejected request changes nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Error {
     /// The revision was compacted away.
@@ -378,7 +376,7 @@ pub enum Error {
     LeaseExists,
     /// The time to live is over 9,000,000,000 s.
     LeaseTtlTooLarge,
-    /// A key to be put is over [`KEY_BYTES_MAX`].
+    /// The key of a put exceeds [`KEY_BYTES_MAX`].
     KeyTooLong,
     /// The quota is used up.
     NoSpace,
@@ -388,11 +386,11 @@ pub enum Error {
     Users(UsersError),
     /// See [`CellsError`].
     Cells(CellsError),
-    /// The keys are those of another cell.
+    /// The keys belong to another cell.
     GivenAway,
-    /// A transaction over several cells holds the keys: ask again.
+    /// A cross-cell transaction has locked the keys. Retry later.
     Locked,
-    /// There are [`PREPARED_MAX`](crate::PREPARED_MAX) such transactions.
+    /// [`PREPARED_MAX`](crate::PREPARED_MAX) cross-cell transactions are already prepared.
     TooManyParts,
 }
 
@@ -403,15 +401,15 @@ pub struct Event {
     pub deleted: bool,
     /// The pair after the change.
     pub kv: KeyValue,
-    /// The pair before the revision; none for a put that makes its key.
+    /// The pair before the revision, or `None` for a put that creates its key.
     pub prev: Option<KeyValue>,
 }
 
 /// All changes of one revision.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Revision {
-    /// Its number.
+    /// The revision number.
     pub revision: i64,
-    /// In order of sub-revision.
+    /// The events, ordered by sub-revision.
     pub events: Vec<Event>,
 }

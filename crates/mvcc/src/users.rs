@@ -1,13 +1,13 @@
-//! Users, their roles, and what these may do with keys: etcd's rules.
+//! Users, roles and key permissions, following etcd's access control rules.
 //!
 //! **Invariants**
-//! - Each change that succeeds moves [`Users::revision`] on, so whoever checked a right at a
-//!   revision knows whether the answer still holds.
-//! - While access is checked there is a user `root` with the role `root`.
-//! - A cell other than the first one knows no users, but how far they have come: it refuses what was
-//!   allowed at an earlier revision.
-//! - A user's number is never given again: what was signed for one that was deleted, or had
-//!   another password, is no use to its successor.
+//! - Every successful change advances [`Users::revision`], so a caller can tell whether an earlier
+//!   permission check still holds.
+//! - While authentication is enabled, a user `root` with the role `root` exists.
+//! - Cells other than the first store only that revision, not the users. They reject commands
+//!   authorized at an earlier revision.
+//! - User numbers are never reused, so a token signed before a deletion or password change is
+//!   invalid afterwards.
 
 use crate::types::KeyRange;
 use bytes::Bytes;
@@ -15,37 +15,37 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use synod_base::codec::{Malformed, Reader, put_bytes, put_varint};
 
-/// The user and the role that may do everything.
+/// The name of the superuser and of its role.
 pub const ROOT: &str = "root";
 
-/// A right.
+/// A permission on keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Right {
-    /// To read keys.
+    /// Read access.
     Read,
-    /// To write them.
+    /// Write access.
     Write,
 }
 
-/// What a role may do with a range of keys.
+/// A role's permissions on a key range.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Grant {
     /// The keys.
     pub range: KeyRange,
-    /// Whether it may read them.
+    /// Whether the role may read the keys.
     pub read: bool,
-    /// Whether it may write them.
+    /// Whether the role may write the keys.
     pub write: bool,
 }
 
 /// One user.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct User {
-    /// Its number: another one with each password.
+    /// A unique number that changes with each password.
     pub number: u64,
-    /// The password's hash (bcrypt); empty: it has none, and comes by certificate only.
+    /// The bcrypt password hash. Empty for a user who authenticates only by certificate.
     pub hash: String,
-    /// Its roles.
+    /// The user's roles.
     pub roles: BTreeSet<String>,
 }
 
@@ -55,18 +55,18 @@ impl fmt::Debug for User {
     }
 }
 
-/// All of them. See the file's header.
+/// All users and roles.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Users {
-    /// Whether access is checked.
+    /// Whether authentication is enabled.
     pub enabled: bool,
-    /// Counts the changes.
+    /// The revision, incremented on each change.
     pub revision: u64,
-    /// What tokens are signed with.
+    /// The secret that signs tokens.
     pub secret: Bytes,
-    /// By name.
+    /// The users, by name.
     pub users: BTreeMap<String, User>,
-    /// By name.
+    /// Each role's grants, by role name.
     pub roles: BTreeMap<String, Vec<Grant>>,
 }
 
@@ -91,35 +91,35 @@ impl fmt::Debug for Users {
 /// A change of users or roles.
 #[derive(Clone, PartialEq, Eq)]
 pub enum UsersChange {
-    /// Access is checked from now on; tokens are signed with this unless there is a secret.
+    /// Enables authentication. The value becomes the token secret unless one exists.
     Enable(Bytes),
-    /// It is not checked any more.
+    /// Disables authentication.
     Disable,
-    /// A new user with the hash of its password.
+    /// Adds a user with a password hash.
     AddUser(String, String),
-    /// The user goes.
+    /// Deletes a user.
     DeleteUser(String),
-    /// It has another password, as a hash.
+    /// Replaces a user's password hash.
     SetPassword(String, String),
-    /// The user gets a role.
+    /// Grants a role to a user.
     GrantRole(String, String),
-    /// It loses one.
+    /// Revokes a role from a user.
     RevokeRole(String, String),
-    /// A new role.
+    /// Adds a role.
     AddRole(String),
-    /// The role goes, from all users too.
+    /// Deletes a role and revokes it from all users.
     DeleteRole(String),
-    /// The role may do this with a range (and nothing else that it could with the same).
+    /// Sets a role's permissions on a range, replacing any grant on the identical range.
     Allow(String, Grant),
-    /// It has no right on this range any more.
+    /// Removes a role's grant on this range.
     Forbid(String, KeyRange),
-    /// Another cell hears that the first one's users have come to this revision.
+    /// Propagates the first cell's user revision to another cell.
     Follow(u64),
 }
 
 impl fmt::Debug for UsersChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Neither secrets nor hashes.
+        // Never print secrets or hashes.
         f.write_str(match self {
             UsersChange::Enable(_) => "Enable",
             UsersChange::Disable => "Disable",
@@ -137,12 +137,12 @@ impl fmt::Debug for UsersChange {
     }
 }
 
-/// Why a change is refused.
+/// The reason a change was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum UsersError {
     /// There is no user `root`.
     NoRoot,
-    /// The user `root` has not the role `root`.
+    /// The user `root` lacks the role `root`.
     RootWithoutRole,
     /// The name is taken.
     UserExists,
@@ -152,18 +152,18 @@ pub enum UsersError {
     RoleExists,
     /// There is no such role.
     NoRole,
-    /// The user has not this role.
+    /// The user does not have this role.
     RoleNotGranted,
-    /// The role has no right on this range.
+    /// The role has no grant on this range.
     NotAllowed,
-    /// `root` stays while access is checked.
+    /// `root` cannot be removed while authentication is enabled.
     RootStays,
-    /// Users or roles have changed since the right was checked, or it never was.
+    /// The command was never authorized, or users or roles have changed since.
     Stale,
 }
 
 impl Users {
-    /// Whether a user may use all of a range so.
+    /// Returns whether a user has `right` on the entire range.
     pub fn may(&self, user: &str, range: &KeyRange, right: Right) -> bool {
         let Some(user) = self.users.get(user) else { return false };
         if user.roles.contains(ROOT) {
@@ -191,27 +191,28 @@ impl Users {
         false
     }
 
-    /// Whether anybody was ever made: then all members know these commands.
+    /// Returns whether users or roles were ever changed, which implies that all members support
+    /// these commands.
     pub fn were_changed(&self) -> bool {
         self.revision > Users::default().revision
     }
 
-    /// The revision that a token has to name which is made now. As in etcd, it is the same before
-    /// access is checked and after.
+    /// Returns the revision to put in a new token. As in etcd, enabling authentication does not
+    /// change it.
     pub fn revision_for_tokens(&self) -> u64 {
         self.revision + u64::from(!self.enabled && self.is_root(ROOT))
     }
 
-    /// Whether a user has the role `root`.
+    /// Returns whether a user has the role `root`.
     pub fn is_root(&self, user: &str) -> bool {
         self.users.get(user).is_some_and(|user| user.roles.contains(ROOT))
     }
 
-    /// What is still to be done until access is checked in a new cluster, by a user `root` without a
-    /// password; `None`: nothing, access is checked, or was at some time. Any member may do a step, at
-    /// any time, from whatever it has seen last.
+    /// Returns the next step in bootstrapping authentication with a passwordless `root`, or `None`
+    /// if authentication was ever enabled. Any member may propose a step at any time, even from a
+    /// stale state.
     pub fn next_of_founding(&self, secret: Bytes) -> Option<UsersChange> {
-        // The secret stays when access is not checked any more.
+        // The secret remains after authentication is disabled.
         if !self.secret.is_empty() {
             return None;
         }
@@ -223,7 +224,7 @@ impl Users {
         })
     }
 
-    /// Carries out a change, or leaves everything as it was.
+    /// Applies a change. On error, nothing is modified.
     pub(crate) fn change(&mut self, change: &UsersChange) -> Result<(), UsersError> {
         let next = self.revision + 1;
         let rooted = |name: &str| self.enabled && name == ROOT;
@@ -240,7 +241,8 @@ impl Users {
             }
             UsersChange::Disable => self.enabled = false,
             UsersChange::Follow(revision) => {
-                // Whoever names no revision knows none: he is behind, whether access is checked or not.
+                // A command without a revision counts as stale, whether or not authentication is
+                // enabled.
                 (self.enabled, self.revision) = (true, self.revision.max(*revision));
                 return Ok(());
             }
@@ -371,7 +373,7 @@ impl Users {
     }
 }
 
-/// A range from its first key to the first one behind it (`None`: there is none).
+/// Returns a range's start and exclusive end (`None` if unbounded).
 fn span(range: &KeyRange) -> (Vec<u8>, Option<Vec<u8>>) {
     let end = match &range.end[..] {
         [] => Some([&range.key[..], &[0]].concat()),

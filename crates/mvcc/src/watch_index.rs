@@ -1,14 +1,13 @@
-//! Which watchers a change of a key concerns.
+//! Finds the watches that match a key.
 //!
-//! Watches of one key are in a map by key. Watches of ranges are in an interval
-//! map: the key line is cut at every start and end, and each piece knows the
-//! watchers that cover it whole; a lookup is one search, and costs nothing for
-//! ranges elsewhere. Overlapping ranges share pieces: adding a range costs the
-//! number of cuts inside it, which for watches of prefixes is small.
+//! Single-key watches are in a map by key. Range watches are in an interval map: the keyspace is
+//! cut at every range boundary, and each segment lists the watches that cover it. A lookup is one
+//! search, independent of other ranges. Adding a range costs the number of cuts inside it, which is
+//! small for prefix watches.
 //!
 //! **Invariants**
-//! - A piece lasts from its cut to the next one; before the first cut nobody watches.
-//! - A cut is there exactly while some range starts or ends at it (`edges`).
+//! - A segment extends from its cut to the next. No watch covers keys before the first cut.
+//! - A cut exists exactly while some range starts or ends at it (`edges`).
 
 use crate::records::bounds;
 use crate::types::KeyRange;
@@ -21,7 +20,7 @@ struct Cut<Id> {
     covered_by: BTreeSet<Id>,
 }
 
-/// See the file's header.
+/// An index from keys to the watches that cover them.
 pub struct WatchIndex<Id> {
     watches: BTreeMap<Id, KeyRange>,
     keys: BTreeMap<Bytes, BTreeSet<Id>>,
@@ -35,17 +34,17 @@ impl<Id: Copy + Ord> Default for WatchIndex<Id> {
 }
 
 impl<Id: Copy + Ord> WatchIndex<Id> {
-    /// An empty index.
+    /// Creates an empty index.
     pub fn new() -> Self {
         WatchIndex::default()
     }
 
-    /// How many watches there are.
+    /// Returns the number of watches.
     pub fn len(&self) -> usize {
         self.watches.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no watches.
     pub fn is_empty(&self) -> bool {
         self.watches.is_empty()
     }
@@ -72,7 +71,7 @@ impl<Id: Copy + Ord> WatchIndex<Id> {
         self.watches.insert(id, range);
     }
 
-    /// Removes a watch; an unknown one is fine.
+    /// Removes a watch, if it exists.
     pub fn remove(&mut self, id: Id) {
         let Some(range) = self.watches.remove(&id) else {
             return;
@@ -100,7 +99,7 @@ impl<Id: Copy + Ord> WatchIndex<Id> {
         }
     }
 
-    /// Calls `found` for every watch that a change of `key` concerns, once each.
+    /// Calls `found` once for each watch that covers `key`.
     pub fn matches(&self, key: &[u8], found: &mut dyn FnMut(Id)) {
         if let Some(ids) = self.keys.get(key) {
             ids.iter().for_each(|id| found(*id));
@@ -111,7 +110,7 @@ impl<Id: Copy + Ord> WatchIndex<Id> {
         }
     }
 
-    /// Cuts at `at`: the new piece is covered as the one that it was part of.
+    /// Adds a cut at `at`. The new segment inherits the watches of the segment it splits.
     fn cut(&mut self, at: Bytes) {
         if let Some(cut) = self.cuts.get_mut(&at) {
             cut.edges += 1;
@@ -122,7 +121,7 @@ impl<Id: Copy + Ord> WatchIndex<Id> {
         self.cuts.insert(at, Cut { edges: 1, covered_by });
     }
 
-    /// Joins the piece at `at` with the one before once no range ends there.
+    /// Merges the segment at `at` into its predecessor once no range starts or ends there.
     fn uncut(&mut self, at: &Bytes) {
         if let Some(cut) = self.cuts.get_mut(at) {
             cut.edges -= 1;

@@ -1,13 +1,12 @@
-//! Which watch hears of what, and when it must read history instead.
+//! Dispatches events to watches, and decides when a watch must read history instead.
 //!
-//! A watch *joins* when it has everything before some revision that is recent enough,
-//! and then hears of each event that it wants. One whose queue is full, or all when the
-//! recent revisions were lost, *fall behind*: they leave, are told from where to
-//! read history, and join again later.
+//! A watch *joins* once it has caught up to a recent revision, and then receives every matching
+//! event. A watch *falls behind* if its queue is full or the recent revisions were lost. It is then
+//! removed, given the revision to read history from, and rejoins later.
 //!
 //! **Invariants**
-//! - The events of a watch come in order of revision, none twice, none missing.
-//! - What was told up to `position` was told to every watch that is here.
+//! - A watch receives events in revision order, without duplicates or gaps.
+//! - Every joined watch has received all its events up to `position`.
 
 use crate::recent::Since;
 use crate::records::contains;
@@ -16,22 +15,22 @@ use crate::watch_index::WatchIndex;
 use std::collections::BTreeMap;
 use synod_base::planted;
 
-/// A watch, over all clients of a node.
+/// A watch ID, unique across all clients of a node.
 pub type WatchKey = u64;
 
-/// A watch that hears of events; `Q`: where they go.
+/// A watch that receives live events through a queue of type `Q`.
 pub struct Follower<Q> {
-    /// Where its events go.
+    /// The destination for events.
     pub queue: Q,
     /// The keys that it watches.
     pub range: KeyRange,
-    /// The first revision that it still wants.
+    /// The next revision to deliver.
     pub next: i64,
-    /// It does not want what was written.
+    /// Whether to filter out puts.
     pub no_put: bool,
-    /// It does not want what was deleted.
+    /// Whether to filter out deletes.
     pub no_delete: bool,
-    /// It wants the pair before each change.
+    /// Whether to include the previous pair in each event.
     pub prev_kv: bool,
 }
 
@@ -41,10 +40,10 @@ impl<Q> Follower<Q> {
     }
 }
 
-/// Takes what watches are told.
+/// A receiver of watch notifications.
 pub trait Sink<Q> {
-    /// These events of a revision (by their places in it, one at least) are for this watch.
-    /// False: its queue is full, and nothing was taken.
+    /// Delivers the events of `revision` at the indexes in `wanted`, which is never empty. Returns
+    /// `false`, and delivers nothing, if the queue is full.
     fn events(
         &mut self,
         watch: WatchKey,
@@ -53,11 +52,12 @@ pub trait Sink<Q> {
         wanted: &[usize],
     ) -> bool;
 
-    /// The watch has left; it has everything before `next`.
+    /// Reports that the watch fell behind and was removed. It has received everything before
+    /// `next`.
     fn behind(&mut self, watch: WatchKey, to: &Follower<Q>, next: i64);
 }
 
-/// See the file's header.
+/// The event dispatcher for watches that have caught up.
 pub struct Watches<Q> {
     index: WatchIndex<WatchKey>,
     followers: BTreeMap<WatchKey, Follower<Q>>,
@@ -66,41 +66,41 @@ pub struct Watches<Q> {
 }
 
 impl<Q> Watches<Q> {
-    /// No watches, after this revision.
+    /// Creates an empty dispatcher that starts after this revision.
     pub fn new(position: i64) -> Watches<Q> {
         let (index, followers) = (WatchIndex::new(), BTreeMap::new());
         Watches { index, followers, position, fell_behind: 0 }
     }
 
-    /// Everything up to this revision was told.
+    /// Returns the last dispatched revision.
     pub fn position(&self) -> i64 {
         self.position
     }
 
-    /// Watches that are here.
+    /// Returns the number of joined watches.
     pub fn len(&self) -> usize {
         self.followers.len()
     }
 
-    /// Whether nobody watches.
+    /// Returns whether there are no joined watches.
     pub fn is_empty(&self) -> bool {
         self.followers.is_empty()
     }
 
-    /// How often a watch's queue was full.
+    /// Returns how many times a watch's queue was full.
     pub fn fell_behind(&self) -> u64 {
         self.fell_behind
     }
 
-    /// What came while nobody watched needs to be told to nobody.
+    /// Advances the position to `newest` if there are no watches.
     pub fn skip_to(&mut self, newest: i64) {
         if self.followers.is_empty() {
             self.position = self.position.max(newest);
         }
     }
 
-    /// Tells what came after [`Watches::position`]. `None`: the recent revisions were replaced, or
-    /// ran away, and everybody must read history; `newest`: where they are now.
+    /// Dispatches the revisions after [`Watches::position`]. If `news` is `None`, those revisions
+    /// were replaced or evicted: all watches must read history, and the position moves to `newest`.
     pub fn tell(&mut self, news: Option<Since>, newest: i64, sink: &mut impl Sink<Q>) {
         match news {
             Some((revisions, newest)) => {
@@ -140,8 +140,9 @@ impl<Q> Watches<Q> {
         }
     }
 
-    /// Lets a watch in that has everything before `follower.next`. `since` gives the recent
-    /// revisions after one. It is given back, with what it has now, when it is too far behind.
+    /// Adds a watch that has received everything before `follower.next`. `since` supplies the
+    /// recent revisions after a given one. If the watch is too far behind, returns it with its
+    /// updated position.
     pub fn join(
         &mut self,
         watch: WatchKey,
@@ -169,14 +170,14 @@ impl<Q> Watches<Q> {
         Ok(())
     }
 
-    /// Forgets a watch; an unknown one is fine.
+    /// Removes a watch, if it exists.
     pub fn leave(&mut self, watch: WatchKey) {
         self.index.remove(watch);
         self.followers.remove(&watch);
     }
 
-    /// The revision up to which all of these were told everything, if all are here and none of
-    /// them begins in the future. Who queues a note of it now queues it behind their events.
+    /// Returns the revision for a progress notification, if all these watches have joined and none
+    /// starts in the future. A notification queued now follows their events.
     pub fn progress(&self, watches: &[WatchKey]) -> Option<i64> {
         let here =
             |w: &WatchKey| self.followers.get(w).is_some_and(|f| f.next <= self.position + 1);

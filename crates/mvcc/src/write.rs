@@ -1,10 +1,10 @@
 //! Puts, deletes and transactions.
 //!
 //! **Invariants**
-//! - A transaction is checked as a whole, and all its conditions decided
-//!   (nested ones too, as etcd does), before its first write.
-//! - All writes of a command have one revision; sub-revisions count from 0
-//!   without holes. A command that writes nothing makes no revision.
+//! - As in etcd, a transaction is validated and all its conditions, including nested ones, are
+//!   evaluated before its first write.
+//! - All writes of a command share one revision, with consecutive sub-revisions from 0. A command
+//!   that writes nothing creates no revision.
 
 use crate::decide::{Decided, branch, chosen};
 use crate::read::At;
@@ -20,17 +20,17 @@ use synod_base::planted;
 #[derive(Default)]
 pub(crate) struct Writing {
     events: Vec<(Event, Option<Place>)>,
-    /// Bytes superseded, written, and of deletions.
+    /// Bytes superseded, bytes written, and bytes of tombstones.
     superseded: u64,
     written: u64,
     tombs: u64,
-    /// Whether later writes of the command may look at the earlier ones. Else
-    /// the live pairs and their versions are first written with their events.
+    /// Whether later operations of the command may read earlier writes. If not, live pairs and
+    /// versions are written only at the end, with their events.
     looked_at: bool,
 }
 
 impl Writing {
-    /// One whose later writes may look at the earlier ones.
+    /// Creates a write set whose writes are visible to later operations.
     pub(crate) fn that_is_looked_at() -> Writing {
         Writing { looked_at: true, ..Writing::default() }
     }
@@ -41,7 +41,8 @@ impl<S: Store> State<S> {
         &mut self,
         req: &PutRequest,
     ) -> Result<Result<Outcome, Error>, StoreError> {
-        // As etcd: a lone put looks for its lease first, one in a transaction last.
+        // As in etcd, a standalone put checks its lease first, and a put in a transaction checks it
+        // last.
         if let Err(e) = self.check_lease(req) {
             return Ok(Err(e));
         }
@@ -69,7 +70,7 @@ impl<S: Store> State<S> {
     ) -> Result<Result<Outcome, Error>, StoreError> {
         let (revision, compacted) = (self.meta.revision, self.meta.compacted);
         let decided = if planted("state: a lock is given twice") {
-            // A command does not see what those before it in the batch wrote.
+            // Injected bug: the command misses earlier writes of its batch.
             At { view: &self.view, revision, compacted, tally: None }.decide(req)?
         } else {
             At { view: &self.overlay(), revision, compacted, tally: None }.decide(req)?
@@ -86,7 +87,8 @@ impl<S: Store> State<S> {
         Ok(Ok(Outcome::Txn(result)))
     }
 
-    /// As etcd counts: only what more than one operation was done in is a transaction.
+    /// Updates the counters. As in etcd, only a transaction with more than one operation counts as
+    /// one.
     fn count(&mut self, done: &TxnResult) {
         fn add(counts: &mut OpCounts, done: &TxnResult) {
             for result in &done.responses {
@@ -132,8 +134,8 @@ impl<S: Store> State<S> {
         Ok(())
     }
 
-    /// Checks what the chosen branches will do against the state before them: as
-    /// in etcd first all puts, then all ranges.
+    /// Validates the chosen operations against the state before them. As in etcd, puts are checked
+    /// before ranges.
     pub(crate) fn check_ops(&self, ops: &[&Op]) -> Result<Result<(), Error>, StoreError> {
         for op in ops {
             if let Op::Put(req) = op
@@ -173,7 +175,8 @@ impl<S: Store> State<S> {
         Ok(TxnResult { succeeded: decided.succeeded, responses })
     }
 
-    /// A read in a transaction: the present includes its writes so far.
+    /// Executes a read in a transaction. The latest revision includes the transaction's earlier
+    /// writes.
     fn range_within(
         &self,
         req: &RangeRequest,
@@ -182,8 +185,8 @@ impl<S: Store> State<S> {
         let wrote = i64::from(!writing.events.is_empty());
         let view = self.overlay();
         let revision = self.meta.revision + wrote;
-        // The events of this transaction are not in the history yet, from which the number of keys at
-        // an old revision would follow.
+        // The key count at a past revision is derived from history, which lacks this transaction's
+        // events so far.
         let knows = wrote == 0 || req.revision <= 0;
         let (compacted, tally) = (self.meta.compacted, self.tallied.known().filter(|_| knows));
         let at = At { view: &view, revision, compacted, tally };
@@ -201,8 +204,8 @@ impl<S: Store> State<S> {
         let old = self.live(&req.key)?;
         let old_kv = old.as_ref().map(|old| &old.kv);
         let old_lease = old_kv.map_or(0, |kv| kv.lease);
-        // A key to keep the value of was there before the transaction; one that
-        // the transaction itself deleted meanwhile comes back empty.
+        // With `ignore_value`, the key existed before the transaction. If the transaction has
+        // deleted it since, the value is empty.
         let value = match (req.ignore_value, old_kv) {
             (false, _) => req.value.clone(),
             (true, Some(kv)) => kv.value.clone(),
@@ -224,7 +227,7 @@ impl<S: Store> State<S> {
         let live = Live { kv, sub };
         if writing.looked_at {
             self.hot.forget(&req.key);
-            // A copy: the request's key is a piece of the message that brought it.
+            // Copy the key, which would otherwise keep the whole request message alive.
             self.writes.put(Space::Latest, Bytes::copy_from_slice(&req.key), live.encode());
         }
         let (place, prev) = self.supersede(old, writing);
@@ -246,7 +249,7 @@ impl<S: Store> State<S> {
         }
     }
 
-    /// Makes the pair that is replaced a version of the past.
+    /// Records the replaced pair as a past version.
     fn supersede(
         &mut self,
         old: Option<Live>,
@@ -283,7 +286,7 @@ impl<S: Store> State<S> {
         Ok((n, prevs))
     }
 
-    /// Deletes a pair that is there.
+    /// Deletes an existing pair.
     pub(crate) fn delete_live(&mut self, live: Live, writing: &mut Writing) {
         let key = live.kv.key.clone();
         if writing.looked_at {
@@ -301,8 +304,8 @@ impl<S: Store> State<S> {
         writing.events.push((Event { deleted: true, kv, prev }, place));
     }
 
-    /// Deletes these keys in one revision; those that are missing are passed over. Parents of znodes
-    /// among them hear of it.
+    /// Deletes these keys in one revision, skipping missing ones. Updates the child counters of
+    /// deleted znodes' parents.
     pub(crate) fn delete_keys(&mut self, keys: &[Bytes]) -> Result<(), StoreError> {
         let mut writing = Writing::default();
         for key in keys {
@@ -315,7 +318,7 @@ impl<S: Store> State<S> {
         Ok(())
     }
 
-    /// Makes a revision of what a command wrote.
+    /// Turns a command's writes into a revision.
     pub(crate) fn finish(&mut self, writing: Writing) {
         if writing.events.is_empty() {
             return;
@@ -336,7 +339,8 @@ impl<S: Store> State<S> {
             };
             let stored = past.store();
             event.kv = stored.kv;
-            // Its own copy: the first key of a memtable's entry stays, whatever the value.
+            // Copy the key, because a memtable entry keeps its first key even after the value is
+            // replaced.
             let key = Bytes::copy_from_slice(&event.kv.key);
             match stored.live {
                 Some(record) => {
@@ -364,8 +368,8 @@ impl<S: Store> State<S> {
     }
 }
 
-/// Watches are told the pair before the whole revision, even where a transaction
-/// changed a key twice; a put that makes its key replaced nothing (as in etcd).
+/// Sets each event's `prev` to the pair before the whole revision, even if a transaction changed
+/// the key twice. As in etcd, a put that creates its key has no `prev`.
 fn settle_prevs(events: &mut [Event]) {
     let mut before: BTreeMap<Bytes, Option<KeyValue>> = BTreeMap::new();
     for event in events {

@@ -1,201 +1,201 @@
-//! Znodes: ZooKeeper's tree as keys, and the words of the command that changes it.
+//! The mapping of ZooKeeper's tree to keys, and the types of the command that changes it.
 //!
 //! | key | value |
 //! |---|---|
-//! | `synod/znode/n/PARENT\0NAME` | times and data; bound to its session's lease if it is ephemeral |
-//! | `synod/znode/c/PATH` | how many children were ever made, and how many there are |
-//! | `synod/znode/t/PATH` | nothing: the node is a container |
-//! | `synod/znode/s/ID` | a session: bound to its own lease |
+//! | `synod/znode/n/PARENT\0NAME` | timestamps and data; attached to the session's lease if ephemeral |
+//! | `synod/znode/c/PATH` | the numbers of children ever created and currently present |
+//! | `synod/znode/t/PATH` | empty: marks the znode as a container |
+//! | `synod/znode/s/ID` | a session, attached to its own lease |
 //!
 //! **Invariants**
-//! - A path has no `\0`, so the children of a node are one range without grandchildren.
-//! - What ZooKeeper counts in revisions follows from the pairs: `czxid` and `mzxid` are the node's
-//!   own revisions, `pzxid` is that of its children's record.
-//! - Bytes that are no command are refused, and nothing panics.
+//! - A path contains no `\0`, so a znode's children form one range without grandchildren.
+//! - The zxids derive from the pairs: `czxid` and `mzxid` are the znode's own revisions, and
+//!   `pzxid` is the revision of its child counters.
+//! - Malformed commands are rejected without panicking.
 
 use crate::acl::{self, Acl, KeptAcl, put_acl};
 use crate::types::{KeyRange, KeyValue};
 use bytes::{BufMut, Bytes, BytesMut};
 use synod_base::codec::{Malformed, Reader, put_bytes, put_varint};
 
-/// What all of these keys begin with.
+/// The common prefix of all ZooKeeper keys.
 pub const ZNODES: &str = "synod/znode/";
 const NODES: &[u8] = b"synod/znode/n/";
 const CHILDREN: &[u8] = b"synod/znode/c/";
 const CONTAINERS: &[u8] = b"synod/znode/t/";
 const SESSIONS: &[u8] = b"synod/znode/s/";
-/// Bytes of the longest path.
+/// Maximum length of a path, in bytes.
 pub const ZNODE_PATH_MAX: usize = 16_000;
 /// The path of the tree's root.
 pub const ROOT_PATH: &str = "/";
-/// What a new tree has, as clients of ZooKeeper expect it.
+/// The znodes that ZooKeeper clients expect in a new tree.
 pub(crate) const FIRST_PATHS: [&str; 4] =
     [ROOT_PATH, "/zookeeper", "/zookeeper/config", "/zookeeper/quota"];
 
-/// What is agreed on for one session, in this order. Each request is done whole or not at all, and
-/// has a revision of its own.
+/// An ordered batch of one session's write requests. Each request is atomic and has its own
+/// revision.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ZnodeWrites {
-    /// Whose lease must live; 0: nobody's.
+    /// The session, whose lease must be alive, or 0 for none.
     pub session: i64,
-    /// When the session's record was written last, by whoever asks: a later connection writes it
-    /// again, and what is late from the one before does nothing.
+    /// The revision of the session's record, as a fencing token. A new connection rewrites the
+    /// record, which invalidates late requests from the previous one.
     pub attached: i64,
     /// The wall time for `ctime` and `mtime`, ms.
     pub at_ms: u64,
-    /// Each is one operation, or those of a multi.
+    /// The requests, each a single operation or the operations of a multi.
     pub requests: Vec<Vec<ZnodeOp>>,
 }
 
 impl ZnodeWrites {
-    /// Whether it may make the tree larger.
+    /// Returns whether the batch may grow the tree.
     pub(crate) fn need_space(&self) -> bool {
         let grows = |op: &ZnodeOp| matches!(op, ZnodeOp::Create(_) | ZnodeOp::Set { .. });
         self.requests.iter().flatten().any(grows)
     }
 }
 
-/// How long a node lives.
+/// The lifetime of a znode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ZnodeLife {
-    /// Until it is deleted.
+    /// Persistent: lives until it is deleted.
     Lasting,
-    /// Until its session ends, at most.
+    /// Deleted when its session ends.
     Ephemeral,
-    /// Until it has had children and has none.
+    /// Deleted once its last child is gone.
     Container,
 }
 
-/// A node that is to be made.
+/// A znode to create.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NewZnode {
-    /// Where; a sequential one gets a number behind it.
+    /// The path.
     pub path: Bytes,
-    /// What it holds. Nothing at all differs from an empty text.
+    /// The data. Null data differs from empty data.
     pub data: Option<Bytes>,
-    /// How long it lives.
+    /// The lifetime.
     pub life: ZnodeLife,
-    /// See `path`.
+    /// Whether to append a sequence number to the path.
     pub sequential: bool,
-    /// Who may do what with it.
+    /// The initial ACL.
     pub acl: Acl,
 }
 
-/// One change of the tree. A version of -1 is any.
+/// An operation on the tree. A version of -1 matches any version.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ZnodeOp {
-    /// Makes a node.
+    /// Creates a znode.
     Create(NewZnode),
     /// Deletes a node without children.
     Delete {
-        /// Which.
+        /// The znode's path.
         path: Bytes,
-        /// Only if it has this version.
+        /// The expected version.
         version: i32,
     },
     /// Replaces a node's data.
     Set {
-        /// Which.
+        /// The znode's path.
         path: Bytes,
-        /// By what.
+        /// The new data.
         data: Option<Bytes>,
-        /// Only if it has this version.
+        /// The expected version.
         version: i32,
     },
-    /// Changes nothing.
+    /// Checks a znode's version without changing it.
     Check {
-        /// Which.
+        /// The znode's path.
         path: Bytes,
-        /// It must have this version.
+        /// The expected version.
         version: i32,
     },
     /// Replaces a node's ACL.
     SetAcl {
-        /// Which.
+        /// The znode's path.
         path: Bytes,
-        /// By what.
+        /// The new ACL.
         acl: Acl,
-        /// Only if it was changed so often.
+        /// The expected ACL version.
         version: i32,
     },
-    /// Deletes a container that has had children and has none.
+    /// Deletes a container whose last child is gone.
     Clear {
-        /// Which.
+        /// The container's path.
         path: Bytes,
     },
 }
 
-/// What became of one operation.
+/// The result of a successful operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ZnodeDone {
-    /// The node that was made, by its whole path.
+    /// The full path and stat of the created znode.
     Created(Bytes, ZnodeStat),
-    /// The node that was written.
+    /// The stat of the updated znode.
     Set(ZnodeStat),
-    /// It was deleted, or is as it was expected.
+    /// A delete or check succeeded.
     Done,
 }
 
-/// Why a request was not done.
+/// The reason a request failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ZnodeError {
     /// There is no such node, or no parent.
     NoNode,
-    /// The ACL does not let the session do it.
+    /// The ACL denies the operation.
     NoAuth,
-    /// It has another version.
+    /// The version does not match.
     BadVersion,
     /// The parent is ephemeral.
     EphemeralParent,
-    /// It is there already.
+    /// The znode already exists.
     NodeExists,
-    /// It has children.
+    /// The znode has children.
     NotEmpty,
-    /// It is no container, or one without a past.
+    /// The znode is not a container, or has never had children.
     NotOver,
     /// The root cannot be deleted.
     Root,
-    /// Its path is longer than [`ZNODE_PATH_MAX`].
+    /// The path is longer than [`ZNODE_PATH_MAX`].
     TooLong,
 }
 
 /// The answer to one request of [`ZnodeWrites`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ZnodeAnswer {
-    /// The revision after it.
+    /// The revision after the request.
     pub revision: i64,
-    /// What each operation did, or which of them is why none did anything.
+    /// The result of each operation, or the index and error of the one that aborted the request.
     pub done: Result<Vec<ZnodeDone>, (usize, ZnodeError)>,
 }
 
-/// A node as ZooKeeper describes it.
+/// ZooKeeper's `Stat` structure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ZnodeStat {
-    /// The revision that made it.
+    /// The revision that created the znode.
     pub czxid: i64,
-    /// That of its last data.
+    /// The revision of the last data change.
     pub mzxid: i64,
-    /// When it was made, ms.
+    /// The creation time, in milliseconds.
     pub ctime: i64,
-    /// When its data were written, ms.
+    /// The time of the last data change, in milliseconds.
     pub mtime: i64,
-    /// Changes of its data.
+    /// The number of data changes.
     pub version: i32,
-    /// Changes of its list of children.
+    /// The number of changes to the list of children.
     pub cversion: i32,
-    /// Changes of its ACL.
+    /// The number of ACL changes.
     pub aversion: i32,
-    /// The session that it ends with; 0: none.
+    /// The owning session of an ephemeral znode, or 0.
     pub owner: i64,
-    /// Bytes of its data.
+    /// The length of the data in bytes.
     pub data_length: i32,
-    /// How many children it has.
+    /// The number of children.
     pub children: i32,
     /// The revision that last changed its list of children.
     pub pzxid: i64,
 }
 
-/// The parent of a path and the name in it; none for the root.
+/// Splits a path into parent and name. Returns `None` for the root.
 pub fn split_path(path: &[u8]) -> Option<(&[u8], &[u8])> {
     let slash = path.iter().rposition(|b| *b == b'/')?;
     let name = &path[slash + 1..];
@@ -205,13 +205,13 @@ pub fn split_path(path: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((if slash == 0 { ROOT_PATH.as_bytes() } else { &path[..slash] }, name))
 }
 
-/// The key of a node. The root's has no name, and so is no child of its own.
+/// Returns the key of a znode. The root's name is empty, so it is not its own child.
 pub fn znode_key(path: &[u8]) -> Bytes {
     let (parent, name) = split_path(path).unwrap_or((ROOT_PATH.as_bytes(), b""));
     [NODES, parent, b"\0", name].concat().into()
 }
 
-/// The keys of a node's children.
+/// Returns the key range of a znode's children.
 pub fn znode_children(path: &[u8]) -> KeyRange {
     KeyRange {
         key: [NODES, path, b"\0\x01"].concat().into(),
@@ -219,84 +219,84 @@ pub fn znode_children(path: &[u8]) -> KeyRange {
     }
 }
 
-/// The keys of all nodes below those children.
+/// Returns the key range of a znode's descendants, excluding its children.
 pub fn below_znode(path: &[u8]) -> KeyRange {
     let path = if path == ROOT_PATH.as_bytes() { b"" } else { path };
-    // That of the root's own children begins with its path alone.
+    // Skip the root's own children, whose keys have `\0` directly after the slash.
     KeyRange {
         key: [NODES, path, b"/\x01"].concat().into(),
         end: [NODES, path, b"0"].concat().into(),
     }
 }
 
-/// The key of a node's record about its children.
+/// Returns the key of a znode's child counters.
 pub fn znode_counts_key(path: &[u8]) -> Bytes {
     [CHILDREN, path].concat().into()
 }
 
-/// The key that says of a node that it is a container.
+/// Returns the key that marks a znode as a container.
 pub fn znode_container_key(path: &[u8]) -> Bytes {
     [CONTAINERS, path].concat().into()
 }
 
-/// The keys that say so of any.
+/// Returns the key range of all container markers.
 pub fn every_container() -> KeyRange {
     KeyRange { key: Bytes::from_static(CONTAINERS), end: "synod/znode/t0".into() }
 }
 
-/// The container of which this key says so.
+/// Returns the path that a container marker refers to.
 pub fn container_of_key(key: &Bytes) -> Option<Bytes> {
     key.strip_prefix(CONTAINERS).map(|path| key.slice_ref(path))
 }
 
-/// The keys of all nodes.
+/// Returns the key range of all znodes.
 pub fn every_znode() -> KeyRange {
     KeyRange { key: Bytes::from_static(NODES), end: "synod/znode/n0".into() }
 }
 
-/// All keys of the tree and its sessions.
+/// Returns the key range of the whole tree and its sessions.
 pub(crate) fn all_znodes() -> KeyRange {
     KeyRange { key: ZNODES.into(), end: "synod/znode0".into() }
 }
 
-/// The key of a session.
+/// Returns the key of a session.
 pub fn znode_session_key(session: i64) -> Bytes {
     [SESSIONS, format!("{session:016x}").as_bytes()].concat().into()
 }
 
-/// The parent and the name of the node with this key; none if it is no node's.
+/// Parses a znode's key into parent and name. Returns `None` for other keys.
 pub fn znode_of_key(key: &[u8]) -> Option<(&[u8], &[u8])> {
     let rest = key.strip_prefix(NODES)?;
     let zero = rest.iter().position(|b| *b == 0)?;
     Some((&rest[..zero], &rest[zero + 1..]))
 }
 
-/// The session with this key.
+/// Parses the session ID from a session's key.
 pub fn znode_session_of_key(key: &[u8]) -> Option<i64> {
     let hex = std::str::from_utf8(key.strip_prefix(SESSIONS)?).ok()?;
     i64::from_str_radix(hex, 16).ok()
 }
 
-/// The path of a child.
+/// Returns the path of a child.
 pub fn join_path(parent: &[u8], name: &[u8]) -> Bytes {
     let parent = if parent == ROOT_PATH.as_bytes() { b"" } else { parent };
     [parent, b"/", name].concat().into()
 }
 
-/// What stands before a node's data: marks, and its times.
+/// The size of the header before a znode's data: flags and timestamps.
 const HEAD: usize = 17;
-/// The marks: it has data; it is a container.
+/// Header flags.
 const HAS_DATA: u8 = 1;
 const IS_CONTAINER: u8 = 2;
 
-/// What a node's pair holds beside its revisions.
+/// The value of a znode's pair.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Znode {
-    /// When it was made, ms.
+    /// The creation time, in milliseconds.
     pub ctime: u64,
-    /// When its data were written, ms.
+    /// The time of the last data change, in milliseconds.
     pub mtime: u64,
-    /// Its data.
+    /// The data, which may be null.
     pub data: Option<Bytes>,
     /// Whether it is a container.
     pub is_container: bool,
@@ -313,7 +313,7 @@ impl Znode {
         out.freeze()
     }
 
-    /// The data share the value's buffer.
+    /// Decodes a value without copying the data.
     pub fn decode(value: &Bytes) -> Option<Znode> {
         let number = |at: usize| Some(u64::from_be_bytes(value.get(at..at + 8)?.try_into().ok()?));
         let (ctime, mtime) = (number(1)?, number(9)?);
@@ -327,12 +327,12 @@ fn mark(is_set: bool, mark: u8) -> u8 {
     if is_set { mark } else { 0 }
 }
 
-/// How many children a node had and has.
+/// A znode's child counters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Counts {
-    /// Ever made.
+    /// Children ever created.
     pub made: u64,
-    /// There now.
+    /// Children currently present.
     pub present: u64,
 }
 
@@ -348,7 +348,7 @@ impl Counts {
     }
 }
 
-/// Describes a node by its pair, that about its children, if it ever had any, and its ACL, if it is kept.
+/// Builds a znode's stat from its pair, and from its child counters and ACL if they exist.
 pub fn znode_stat(node: &KeyValue, counts: Option<&KeyValue>, acl: Option<&KeptAcl>) -> ZnodeStat {
     let Znode { ctime, mtime, data, .. } = Znode::decode(&node.value).unwrap_or_default();
     let known = counts.and_then(|kv| Counts::decode(&kv.value)).unwrap_or_default();
@@ -358,7 +358,7 @@ pub fn znode_stat(node: &KeyValue, counts: Option<&KeyValue>, acl: Option<&KeptA
         ctime: ctime as i64,
         mtime: mtime as i64,
         version: version_of(node),
-        // Each child was made once, and those that are gone were deleted once.
+        // One change per created child, plus one per deleted child.
         cversion: (2 * known.made).wrapping_sub(known.present) as i32,
         aversion: acl.map_or(0, |kept| kept.version),
         owner: node.lease,
@@ -368,7 +368,7 @@ pub fn znode_stat(node: &KeyValue, counts: Option<&KeyValue>, acl: Option<&KeptA
     }
 }
 
-/// Whether a node has had children and has none, by the pair about them.
+/// Returns whether child counters show that a znode once had children and now has none.
 pub fn had_children(counts: &KeyValue) -> bool {
     Counts::decode(&counts.value).is_some_and(|known| known.made > 0 && known.present == 0)
 }

@@ -1,19 +1,19 @@
-//! A node of ZooKeeper's tree as another server tells of it, as pairs with the same numbers.
+//! Converts a znode from another ZooKeeper server to pairs that preserve its stat.
 
 use crate::acl::{Acl, KeptAcl, znode_acl_key};
 use crate::types::KeyValue;
 use crate::znode::{Counts, Znode, ZnodeStat, znode_counts_key, znode_key};
 use bytes::Bytes;
 
-/// The node's own pair, that about its children, and its ACL, if they are needed. `stat.children` are
-/// those that come with it.
+/// Returns the znode's pair and, if needed, those of its child counters and ACL. `stat.children`
+/// must be the number of children imported with it.
 pub fn znode_pairs(
     path: &[u8],
     data: Option<Bytes>,
     stat: &ZnodeStat,
     acl: Acl,
 ) -> impl Iterator<Item = KeyValue> {
-    // What was there from the start has 0.
+    // Built-in znodes have a `czxid` of 0.
     let made = stat.czxid.max(1);
     let pair = |key, value, mod_revision: i64, version| KeyValue {
         key,

@@ -1,10 +1,11 @@
-//! What [`Command::Znodes`](crate::Command::Znodes) does, and what the end of a session does to the
-//! parents of its nodes.
+//! Applies [`Command::Znodes`](crate::Command::Znodes), and updates the parents of ephemeral znodes
+//! when a session ends.
 //!
 //! **Invariants**
-//! - A request is played on a copy of the pairs that it touches, and written only if all of it can
-//!   be done.
-//! - A parent's counts change in the revision that makes or deletes its child, whoever does it.
+//! - A request first runs on a copy of the pairs that it touches, and is written only if every
+//!   operation succeeds.
+//! - A parent's counters change in the same revision that creates or deletes its child, whatever
+//!   the cause.
 
 use crate::acl::*;
 use crate::state::State;
@@ -15,28 +16,28 @@ use crate::znode::*;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// A step that was played, to be written.
+/// A pending write from a dry run.
 enum Step {
     Put(PutRequest),
     Delete(Bytes),
 }
 
-/// A request as it is played: the pairs that it has looked at, with its own changes.
+/// A request's dry run: the pairs that it has read, with its own changes applied.
 struct Play<'s, S: Store> {
     state: &'s State<S>,
     pairs: BTreeMap<Bytes, Option<KeyValue>>,
-    /// Keys that it has looked for in vain, before any of its steps.
+    /// Keys that were not found in the state before the request.
     missed: Vec<Bytes>,
     steps: Vec<Step>,
     session: i64,
-    /// By which the session's client is known, once that was looked up.
+    /// The session's identities, loaded on first use.
     ids: Option<Vec<AuthId>>,
     at_ms: u64,
 }
 
-/// Why an operation is not done.
+/// The reason an operation failed.
 enum Stop {
-    /// It is refused, and with it all of its request.
+    /// The operation was rejected, which aborts the whole request.
     Refused(ZnodeError),
     Store(StoreError),
 }
@@ -68,7 +69,7 @@ impl<S: Store> Play<'_, S> {
         Ok(found)
     }
 
-    /// Gives the pair as it will be.
+    /// Stages a put and returns the resulting pair.
     fn put(&mut self, key: Bytes, value: Bytes, lease: i64) -> Result<KeyValue, StoreError> {
         let revision = self.state.revision() + 1;
         let old = self.get(&key)?;
@@ -98,14 +99,14 @@ impl<S: Store> Play<'_, S> {
         Ok(found.and_then(|kv| Counts::decode(&kv.value)).unwrap_or_default())
     }
 
-    /// A node's ACL, if it was not always open to all.
+    /// Returns a znode's ACL, or `None` if it has always been open to all.
     fn acl(&mut self, path: &[u8]) -> Result<Option<KeptAcl>, StoreError> {
         let found = self.get(&znode_acl_key(path))?;
         Ok(found.map(|kv| KeptAcl::decode(kv.value)).transpose()?)
     }
 
-    /// Refuses a session whose client may do none of these things with a node. What no session asks for
-    /// is the state's own.
+    /// Rejects a session that has none of `perms` on a znode. Requests without a session are
+    /// internal and always allowed.
     fn permit(&mut self, path: &[u8], perms: i32) -> Result<(), Stop> {
         let Some(KeptAcl { acl, .. }) = self.acl(path)? else { return Ok(()) };
         if self.session == 0 {
@@ -120,7 +121,6 @@ impl<S: Store> Play<'_, S> {
         if is_allowed { Ok(()) } else { Err(ZnodeError::NoAuth.into()) }
     }
 
-    /// Describes the node with this pair.
     fn stat(&mut self, path: &[u8], node: &KeyValue) -> Result<ZnodeStat, StoreError> {
         let (counts, acl) = (self.get(&znode_counts_key(path))?, self.acl(path)?);
         Ok(znode_stat(node, counts.as_ref(), acl.as_ref()))
@@ -149,7 +149,7 @@ impl<S: Store> Play<'_, S> {
         Ok(self.get(&znode_key(path))?.ok_or(ZnodeError::NoNode)?)
     }
 
-    /// The node, if the session may do so with it, and it has this version.
+    /// Returns the znode after checking the session's permissions and the expected version.
     fn expect(&mut self, path: &[u8], perms: i32, version: i32) -> Result<KeyValue, Stop> {
         let node = self.node(path)?;
         self.permit(path, perms)?;
@@ -277,7 +277,7 @@ impl<S: Store> State<S> {
         Ok(Ok(Outcome::Znodes(answers)))
     }
 
-    /// Does all of these, or none.
+    /// Applies the operations atomically.
     fn play(
         &mut self,
         ops: &[ZnodeOp],
@@ -295,9 +295,9 @@ impl<S: Store> State<S> {
             }
         }
         let Play { missed, steps, .. } = play;
-        // Most nodes have no ACL and no children, and each of their writes asks again.
+        // Cache the misses: most znodes have no ACL or children, and every write looks them up.
         missed.into_iter().for_each(|key| self.hot.miss(key));
-        // One operation writes no key twice.
+        // A single operation never writes a key twice.
         let writing =
             if ops.len() == 1 { Writing::default() } else { Writing::that_is_looked_at() };
         self.write_steps(steps, writing)?;
@@ -319,7 +319,7 @@ impl<S: Store> State<S> {
         Ok(())
     }
 
-    /// A tree without a root has nothing yet.
+    /// Creates the root and the other built-in znodes.
     fn found_tree(&mut self, at_ms: u64) -> Result<(), StoreError> {
         let (ctime, mtime, data) = (at_ms, at_ms, Some(Bytes::new()));
         let value = Znode { ctime, mtime, data, is_container: false }.encode();
@@ -334,7 +334,7 @@ impl<S: Store> State<S> {
             };
             let present = FIRST_PATHS.iter().filter(below).count() as u64;
             if present > 0 {
-                // Numbers begin at 0 here, too.
+                // Sequence numbers start at 0 under built-in znodes too.
                 let counts = Counts { made: 0, present };
                 steps.push(put(znode_counts_key(path.as_bytes()), counts.encode()));
             }
@@ -342,7 +342,7 @@ impl<S: Store> State<S> {
         self.write_steps(steps, Writing::default())
     }
 
-    /// The parents of the nodes among these keys have so many children less.
+    /// Decrements the child counters of the parents of the znodes among `keys`.
     pub(crate) fn orphan_znodes(
         &mut self,
         keys: &[Bytes],
