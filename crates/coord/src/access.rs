@@ -1,13 +1,13 @@
-//! Who asks for something, what he needs for it before its keys are known, and of what kind a refusal is.
+//! Caller identities, per-call access requirements and error codes.
 
 use crate::UserId;
 use std::sync::Arc;
 use synod_mvcc::Right;
 
-/// On whose behalf something is done. No name can stand for the node itself.
+/// The principal that a request runs as. No user name can impersonate the node itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Who {
-    /// Nobody is known.
+    /// An anonymous caller.
     #[default]
     Nobody,
     /// A user.
@@ -17,7 +17,7 @@ pub enum Who {
 }
 
 impl Who {
-    /// The user's name, if it is one.
+    /// Returns the user name, if the caller is a user.
     pub fn user(&self) -> Option<&Arc<str>> {
         match self {
             Who::User(id) => Some(id.name()),
@@ -26,58 +26,58 @@ impl Who {
     }
 }
 
-/// What somebody needs to ask for something, before its keys are known.
+/// The access that a call requires, checked before its keys are known.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Need {
-    /// Anybody may.
+    /// No requirement.
     Nothing,
-    /// A user; the keys are checked where they are known.
+    /// An authenticated user. Key permissions are checked later.
     User,
     /// The role `root`.
     Root,
-    /// This right on a key that holds no data, but stands for an API.
+    /// This permission on a placeholder key that represents an API.
     Api(&'static str, Right),
 }
 
 impl Need {
-    /// To see how a node is.
+    /// Permission to read a node's status and metrics.
     pub const SEE_NODE: Need = Need::Api("synod/api/metrics", Right::Read);
-    /// To query series.
+    /// Permission to query time series.
     pub const READ_SERIES: Need = Need::Api("synod/api/series", Right::Read);
-    /// To push series.
+    /// Permission to push time series.
     pub const WRITE_SERIES: Need = Need::Api("synod/api/series", Right::Write);
-    /// To see jobs, and what they print.
+    /// Permission to see jobs and their output.
     pub const SEE_JOBS: Need = Need::Api(crate::JOBS, Right::Read);
 }
 
-/// What a caller can do about an error: the codes that APIs have for it.
+/// An API status code, which tells the caller how to handle an error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// Ask for something else: this can never be done.
+    /// The request can never succeed.
     InvalidArgument,
-    /// Ask for something in range.
+    /// An argument is out of range.
     OutOfRange,
-    /// What it names is not there.
+    /// The resource does not exist.
     NotFound,
-    /// What it would make is there.
+    /// The resource already exists.
     AlreadyExists,
-    /// Whoever asks may not.
+    /// The caller lacks permission.
     PermissionDenied,
-    /// Whoever asks has to log in again.
+    /// The caller must log in again.
     Unauthenticated,
-    /// Something has to change first.
+    /// The state must change before the request can succeed.
     FailedPrecondition,
-    /// Somebody else has it.
+    /// Another caller holds the resource.
     Aborted,
     /// A limit is reached.
     ResourceExhausted,
-    /// Ask again, or another member.
+    /// A transient failure. Retry, possibly on another member.
     Unavailable,
-    /// Its time was up.
+    /// The request timed out.
     DeadlineExceeded,
-    /// Data are damaged.
+    /// Data is corrupt.
     DataLoss,
-    /// etcd's clients know it by its words alone.
+    /// An error that etcd clients recognize only by its message.
     Unknown,
     /// A bug.
     Internal,

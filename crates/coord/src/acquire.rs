@@ -1,5 +1,5 @@
-//! How a session comes to hold a lock or an office: the steps of one call, as a function of what its
-//! cell answered. A server takes them for its clients, and so does the simulator.
+//! The state machine of one call that acquires a lock or wins an election. It is driven by the
+//! cell's responses, and shared by the server and the simulator.
 
 use crate::elect::{Candidate, Choice, choice, take_office, took_office};
 use crate::queue::{Contender, Standing, standing};
@@ -8,39 +8,40 @@ use crate::steps::{Entered, Place, enter, entered, mark_held, resume, withdraw};
 use bytes::Bytes;
 use synod_mvcc::{KeyValue, TxnRequest, TxnResult};
 
-/// How a place is wanted.
+/// The kind of acquisition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Way {
-    /// In turn. One that the session has already is good if it is of an earlier try of the same call.
+    /// A FIFO lock. An existing queue entry is reused only if it belongs to an earlier attempt of
+    /// the same call.
     Lock,
-    /// In turn. Any that the session has is good, as etcd's clients have it.
+    /// A FIFO lock that reuses any existing entry of the session, as etcd clients expect.
     Plain,
-    /// When the office is free, and the session its best candidate.
+    /// An election, won when the leader lock is free and the session is the best candidate.
     Office,
 }
 
-/// What to do next.
+/// The driver's next action.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// Have this agreed on, then call [`Acquisition::ran`].
+    /// Commit this transaction, then call [`Acquisition::ran`].
     Run(TxnRequest),
-    /// Look at the queue, and at an office's candidates, as a member has them that knows this revision
-    /// (`i64::MAX`: all that was agreed on); then call [`Acquisition::saw`].
+    /// Read the queue and any candidates at this revision or later (`i64::MAX`: linearizably), then
+    /// call [`Acquisition::saw`].
     Look(i64),
-    /// The same, but nothing changes before this key goes or, without one, anything is written there
-    /// after this revision.
+    /// Like `Look`, but first wait until this key is deleted or, without a key, until the queue or
+    /// candidates change after this revision.
     Wait(Option<Bytes>, i64),
-    /// The place holds.
+    /// The lock is held.
     Held,
-    /// The session has a place by another call.
+    /// Another call of this session already has a queue entry.
     Another,
-    /// The place is gone: the session has ended, or another call gave it up.
+    /// The entry is gone: the session ended, or another call released it.
     Gone,
-    /// The session is no candidate.
+    /// The session is not a candidate.
     Stranger,
 }
 
-/// What the last transaction was for.
+/// The purpose of the last transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Aim {
     Enter,
@@ -49,27 +50,28 @@ enum Aim {
     Withdraw,
 }
 
-/// See the file's header.
+/// A lock acquisition or election campaign in progress.
 #[derive(Clone, Debug)]
 pub struct Acquisition {
-    /// The place that is wanted.
+    /// The requested queue entry.
     pub place: Place,
-    /// What to do next.
+    /// The next action.
     pub step: Step,
-    /// The fencing token; 0: it has no place.
+    /// The fencing token, or 0 without a queue entry.
     pub token: i64,
-    /// What stood there already, if the session had the place before.
+    /// The session's earlier queue entry, if it had one.
     pub before: Option<KeyValue>,
     way: Way,
     aim: Aim,
-    /// The key's revision when this call last wrote it; 0: the place is not this call's to give up.
+    /// The revision at which this call last wrote the key, or 0 if this call must not withdraw the
+    /// entry.
     modified: i64,
     at_once: bool,
     asked_others: bool,
 }
 
 impl Acquisition {
-    /// Begins one.
+    /// Starts an acquisition.
     pub fn new(place: Place, way: Way) -> Acquisition {
         let (step, aim, before) = (Step::Look(0), Aim::Enter, None);
         let (token, modified, at_once, asked_others) = (0, 0, false, false);
@@ -87,11 +89,11 @@ impl Acquisition {
         };
     }
 
-    /// The transaction was agreed on, and this is the revision since.
+    /// Handles the result of a committed transaction. `revision` is the revision after it.
     pub fn ran(&mut self, result: TxnResult, revision: i64) {
         match self.aim {
             Aim::Enter => return self.entered(result, revision),
-            // It was given up in between: there is a new one to take.
+            // The entry was withdrawn in the meantime, so enter the queue again.
             Aim::Resume if !result.succeeded => return self.begin(revision),
             Aim::Withdraw => return self.begin(revision),
             Aim::Resume => self.step = Step::Look(self.token),
@@ -130,7 +132,7 @@ impl Acquisition {
         };
     }
 
-    /// This is the queue, with an office's candidates, at a revision. `now_ms`: Unix time.
+    /// Handles the queue and candidates as read at `revision`. `now_ms` is Unix time.
     pub fn saw(&mut self, queue: &[Contender], all: &[Candidate], revision: i64, now_ms: u64) {
         let (name, session) = (&self.place.name, self.place.session);
         if self.token == 0 {
@@ -140,7 +142,7 @@ impl Acquisition {
                     Step::Run(take_office(&self.place, since, revision))
                 }
                 Choice::Wait => Step::Wait(None, revision),
-                // It may stand by a call at another member a moment ago.
+                // The candidacy may just have been written through another member.
                 Choice::Stranger if !self.asked_others => {
                     self.asked_others = true;
                     Step::Look(i64::MAX)
@@ -151,51 +153,51 @@ impl Acquisition {
         }
         self.step = match standing(queue, &self.place.key(), self.token) {
             Standing::Holds if self.place.guard == 0 => Step::Held,
-            // A guard stands in only for a holder: the note must be there before the holder is told.
+            // A guard protects only holders, so mark the lock as held before telling the client.
             Standing::Holds => {
                 self.aim = Aim::Mark;
                 Step::Run(mark_held(&self.place, self.token, now_ms))
             }
-            // Somebody who is no candidate (an etcd client) was faster.
+            // A non-candidate, such as an etcd client, entered the queue first.
             _ if self.way == Way::Office => {
                 self.aim = Aim::Withdraw;
                 Step::Run(withdraw(&self.place, self.token, self.modified))
             }
-            // A copy: the key is a piece of the page that it was read with.
+            // Copy the key, which would otherwise keep its whole page alive.
             Standing::WaitsFor(key) => Step::Wait(Some(Bytes::copy_from_slice(&key)), revision),
             Standing::Gone => Step::Gone,
         };
     }
 
-    /// How the place is wanted.
+    /// Returns the kind of acquisition.
     pub fn way(&self) -> Way {
         self.way
     }
 
-    /// Whether nothing can come of it any more.
+    /// Returns whether the acquisition has failed permanently.
     pub fn is_over(&self) -> bool {
         matches!(self.step, Step::Another | Step::Gone | Step::Stranger)
     }
 
-    /// What proves that the place holds.
+    /// Returns the sequencer that proves ownership of the lock.
     pub fn sequencer(&self) -> Sequencer {
         let Place { name, session, claim, .. } = &self.place;
         let (token, mode, session) = (self.token, claim.mode(), *session);
         Sequencer { token, mode, session, name: name.clone() }
     }
 
-    /// Notes since when it holds, for people who look, unless that stands there.
+    /// Returns a transaction that records the grant time for display, if it is still missing.
     pub fn note(&self, now_ms: u64) -> Option<TxnRequest> {
         let lacks = !self.at_once && self.place.guard == 0 && self.place.value.is_none();
         lacks.then(|| mark_held(&self.place, self.token, now_ms))
     }
 
-    /// Gives the place up, if this call took it.
+    /// Returns a transaction that withdraws the queue entry, if this call owns it.
     pub fn withdrawal(&self) -> Option<TxnRequest> {
         (self.modified != 0).then(|| withdraw(&self.place, self.token, self.modified))
     }
 
-    /// The place stays, whatever becomes of the call.
+    /// Keeps the queue entry regardless of how the call ends.
     pub fn keep(&mut self) {
         self.modified = 0;
     }

@@ -1,11 +1,11 @@
-//! The one decision of whether a caller may do something.
+//! The single authorization decision for all APIs.
 
 use crate::txn::one;
 use crate::{Need, Who};
 use std::fmt;
 use synod_mvcc::{KeyRange, Right, Users};
 
-/// What a caller wants to do, and to which resource.
+/// An action on a resource, to be authorized.
 #[derive(Clone, Copy, Debug)]
 pub enum Action<'a> {
     /// Make a call, before its keys are known.

@@ -1,5 +1,5 @@
-//! What a contender's key and a session's record hold: JSON, so that any etcd
-//! client can read it.
+//! The values of lock queue keys and session records. They are JSON, so any etcd client can read
+//! them.
 
 use crate::sequencer::Mode;
 use bytes::Bytes;
@@ -8,26 +8,25 @@ use serde::{Deserialize, Serialize};
 /// The value of a contender's key.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Claim {
-    /// Marks a value as a claim, and its version.
+    /// Identifies the value as a claim and gives its format version.
     #[serde(rename = "synod-lock")]
     version: u32,
-    /// Shared, or else exclusive.
+    /// Whether the lock is requested in shared mode.
     #[serde(default, skip_serializing_if = "is_false")]
     shared: bool,
-    /// Who asks, for people to read.
+    /// A human-readable name of the requester.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub owner: String,
-    /// Which acquisition of its session this is: the client's number for it, or 0.
+    /// The client's number for this acquisition within its session, or 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub attempt: u64,
-    /// When it asked: Unix time, ms, by the clock of the member that was asked.
+    /// The request time in Unix milliseconds, by the clock of the serving member.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub asked_ms: u64,
-    /// Since when it holds the lock, by the same clock; 0: it waits, or it has
-    /// just got it and the mark is on its way.
+    /// The grant time, by the same clock. It is 0 while waiting, and briefly after the grant.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub held_ms: u64,
-    /// In a guard's key: the session that it guards (hexadecimal).
+    /// In a guard's key, the guarded session in hexadecimal.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     guards: String,
 }
@@ -43,45 +42,45 @@ fn is_zero(n: &u64) -> bool {
 const VERSION: u32 = 1;
 
 impl Claim {
-    /// A claim that was made at `asked_ms`.
+    /// Creates a claim requested at `asked_ms`.
     pub fn new(mode: Mode, owner: &str, asked_ms: u64) -> Claim {
         let shared = mode == Mode::Shared;
         Claim { version: VERSION, shared, owner: owner.into(), asked_ms, ..Claim::default() }
     }
 
-    /// The same, for the client's acquisition of this number.
+    /// Sets the client's acquisition number.
     pub fn attempt(self, attempt: u64) -> Claim {
         Claim { attempt, ..self }
     }
 
-    /// The same, granted at `held_ms`.
+    /// Returns a copy marked as granted at `held_ms`.
     pub fn held(&self, held_ms: u64) -> Claim {
         Claim { held_ms, ..self.clone() }
     }
 
-    /// The same, in the key of the guard of `session`.
+    /// Returns a copy for the guard key of `session`.
     pub fn guarding(&self, session: i64) -> Claim {
         Claim { guards: format!("{session:x}"), ..self.clone() }
     }
 
-    /// How the lock is wanted.
+    /// Returns the requested lock mode.
     pub fn mode(&self) -> Mode {
         if self.shared { Mode::Shared } else { Mode::Exclusive }
     }
 
-    /// The session that this claim guards, if it is a guard's.
+    /// Returns the guarded session, if this is a guard's claim.
     pub fn guards(&self) -> Option<i64> {
         i64::from_str_radix(&self.guards, 16).ok()
     }
 
-    /// What stands in the key.
+    /// Encodes the claim as JSON.
     pub fn encode(&self) -> Bytes {
-        // Plain fields: it cannot fail.
+        // Serializing plain fields cannot fail.
         serde_json::to_vec(self).unwrap_or_default().into()
     }
 
-    /// Reads a value. Whatever is no claim (another client's value, a candidate's
-    /// proclamation) is an exclusive claim of an unnamed owner.
+    /// Decodes a value. Anything other than a claim, such as another client's value or a
+    /// candidate's proclamation, counts as an anonymous exclusive claim.
     pub fn decode(value: &[u8]) -> Claim {
         let claim = value.starts_with(b"{").then(|| serde_json::from_slice::<Claim>(value).ok());
         claim
@@ -94,20 +93,20 @@ impl Claim {
 /// The record of a session.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SessionRecord {
-    /// What its owner calls itself.
+    /// The name chosen by the session's owner.
     pub name: String,
-    /// Its time to live, seconds.
+    /// The TTL in seconds.
     pub ttl_s: i64,
-    /// For how long its locks stay closed after it was lost, seconds.
+    /// The seconds for which the session's locks stay unavailable after it is lost.
     #[serde(default)]
     pub lock_delay_s: i64,
     /// The guard's lease (hexadecimal), if there is a lock-delay.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub guard: String,
-    /// The session (hexadecimal) of whoever waits until this one is over, if somebody does.
+    /// The parent session (hexadecimal) that waits for this one to end, if any.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub within: String,
-    /// When it was opened: Unix time, ms.
+    /// The creation time in Unix milliseconds.
     pub opened_ms: u64,
     /// The user who opened it; empty if there were no users then.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -126,18 +125,18 @@ impl SessionRecord {
         })
     }
 
-    /// The guard's lease; 0 if there is none.
+    /// Returns the guard's lease, or 0 if there is none.
     pub fn guard(&self) -> i64 {
         i64::from_str_radix(&self.guard, 16).unwrap_or(0)
     }
 
-    /// What stands in the key.
+    /// Encodes the record as JSON.
     pub fn encode(&self) -> Bytes {
-        // Plain fields: it cannot fail.
+        // Serializing plain fields cannot fail.
         serde_json::to_vec(self).unwrap_or_default().into()
     }
 
-    /// Reads a value; `None` if it is no record.
+    /// Decodes a record, or returns `None` if the value is invalid.
     pub fn decode(value: &[u8]) -> Option<SessionRecord> {
         serde_json::from_slice(value).ok()
     }

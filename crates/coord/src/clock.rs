@@ -1,29 +1,27 @@
-//! A session as its client sees it: whether what it holds can be relied on.
+//! The client's view of whether its session, and the locks it holds, are still valid.
 //!
-//! The client counts from when it *sent* a renewal that was answered, the server
-//! from when it agreed on it, which is later; so the client's deadline comes
-//! first. Between its deadline and the end of the grace period the session is in
-//! jeopardy: the servers may be electing a leader, and since a new leader keeps
-//! each session's remaining time, the session may turn out to live
-//! (Burrows, OSDI'06, section 2.8).
+//! The client measures the TTL from when it *sent* an acknowledged renewal, and the server from the
+//! later commit, so the client's deadline comes first. From that deadline until the grace period
+//! ends, the session is in jeopardy. The servers may be electing a leader, which preserves each
+//! session's remaining time, so the session may still be alive (Burrows, OSDI'06, section 2.8).
 
 use synod_base::planted;
 
-/// By how much the rates of two clocks may differ, in percent.
+/// The maximum tolerated difference between two clocks' rates, in percent.
 pub const DRIFT_MAX_PERCENT: u64 = 1;
 
-/// What is left of a session's time for further tries when it is renewed, if that is not
-/// too much for a short one: a broken connection or a new leader takes less.
+/// The time reserved for retrying a renewal, unless the TTL is too short. It outlasts a reconnect
+/// or a leader election.
 const RESERVE_MS: u64 = 4_000;
 
-/// Whether a session can be relied on.
+/// The client's view of a session's liveness.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SessionState {
-    /// The session lives, and what it holds is held.
+    /// The session is alive and its locks are held.
     Safe,
-    /// Nobody knows: do nothing that relies on it.
+    /// The session may have expired. Do not rely on it.
     Jeopardy,
-    /// It is over.
+    /// The session has ended.
     Expired,
 }
 
@@ -32,65 +30,63 @@ pub enum SessionState {
 pub struct SessionClock {
     ttl_ms: u64,
     grace_ms: u64,
-    /// Renewals are sent at least so often.
+    /// The maximum interval between renewals.
     heartbeat_ms: u64,
-    /// When the latest answered renewal was sent.
+    /// The send time of the latest acknowledged renewal.
     renewed_ms: u64,
     state: SessionState,
 }
 
 impl SessionClock {
-    /// A session whose opening was asked for at `sent_ms`.
+    /// Creates the clock of a session whose open request was sent at `sent_ms`.
     pub fn new(sent_ms: u64, ttl_ms: u64, grace_ms: u64) -> SessionClock {
         let (heartbeat_ms, state) = (u64::MAX, SessionState::Safe);
         SessionClock { ttl_ms, grace_ms, heartbeat_ms, renewed_ms: sent_ms, state }
     }
 
-    /// The same with renewals at least so often: for whoever judges by their rhythm
-    /// whether the client lives.
+    /// Limits the interval between renewals, for a failure detector that uses them as heartbeats.
     pub fn with_heartbeat(self, heartbeat_ms: u64) -> SessionClock {
         SessionClock { heartbeat_ms: heartbeat_ms.max(1), ..self }
     }
 
-    /// What was last told.
+    /// Returns the last reported state.
     pub fn state(&self) -> SessionState {
         self.state
     }
 
-    /// Its time to live.
+    /// Returns the session's TTL.
     pub fn ttl_ms(&self) -> u64 {
         self.ttl_ms
     }
 
-    /// Until when it is safe without another answer.
+    /// Returns the time until which the session is safe without another renewal.
     pub fn deadline_ms(&self) -> u64 {
         let margin = self.ttl_ms * DRIFT_MAX_PERCENT / 100;
         self.renewed_ms.saturating_add(self.ttl_ms - margin)
     }
 
-    /// Until when a session in jeopardy may still turn out to live.
+    /// Returns the end of the grace period.
     pub fn grace_ends_ms(&self) -> u64 {
         self.deadline_ms().saturating_add(self.grace_ms)
     }
 
-    /// What is left for further tries when a renewal is due: a third of the time to live,
-    /// more of a short one. Later renewals are fewer, so that many idle sessions cost little.
+    /// Returns the time reserved for retries: a third of the TTL, or more for a short TTL. Renewing
+    /// late keeps idle sessions cheap.
     fn reserve_ms(&self) -> u64 {
         RESERVE_MS.clamp(self.ttl_ms / 3, 2 * self.ttl_ms / 3)
     }
 
-    /// When to send the next renewal if the last was answered.
+    /// Returns when to send the next renewal after a successful one.
     pub fn renew_at_ms(&self) -> u64 {
         self.renewed_ms + (self.ttl_ms - self.reserve_ms()).min(self.heartbeat_ms)
     }
 
-    /// For how long to wait for the answer to one renewal, so that several fit
-    /// before the deadline.
+    /// Returns the timeout of one renewal attempt, chosen so that several fit before the deadline.
     pub fn attempt_ms(&self) -> u64 {
         (self.reserve_ms() / 4).max(250)
     }
 
-    /// The next time at which [`SessionClock::tick`] may have something to tell.
+    /// Returns the next time at which [`SessionClock::tick`] may change the state.
     pub fn next_ms(&self) -> Option<u64> {
         match self.state {
             SessionState::Safe => Some(self.deadline_ms()),
@@ -99,24 +95,24 @@ impl SessionClock {
         }
     }
 
-    /// A renewal that was sent at `sent_ms` was answered at `now_ms`: the session
-    /// lives. What it tells if that changes anything.
+    /// Records a renewal sent at `sent_ms` and acknowledged at `now_ms`. Returns the new state if
+    /// it changed.
     pub fn renewed(&mut self, sent_ms: u64, now_ms: u64) -> Option<SessionState> {
         if self.state == SessionState::Expired {
             return None;
         }
         let late = planted("session: a renewal counts from its answer");
         self.renewed_ms = self.renewed_ms.max(if late { now_ms } else { sent_ms });
-        // An answer that took longer than the session lives says nothing of now.
+        // A response that took longer than the TTL proves nothing about the present.
         if now_ms < self.deadline_ms() { self.turn(SessionState::Safe) } else { self.tick(now_ms) }
     }
 
-    /// The server knows no such session.
+    /// Records that the server does not know the session. Returns the new state if it changed.
     pub fn gone(&mut self) -> Option<SessionState> {
         self.turn(SessionState::Expired)
     }
 
-    /// Time has passed.
+    /// Advances the time. Returns the new state if it changed.
     pub fn tick(&mut self, now_ms: u64) -> Option<SessionState> {
         if self.state == SessionState::Expired || now_ms < self.deadline_ms() {
             return None;

@@ -1,16 +1,17 @@
-//! Sessions that wait for each other in a circle: none of them goes on before one gives up.
+//! Deadlock detection: finds cycles in the wait-for graph of sessions.
 
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// For whom a session waits, and for which lock; without one it waits until the other is over.
+/// A wait-for edge: the awaited session and the lock. Without a lock, the wait is for that session
+/// to end.
 pub type Wait = (i64, Option<Bytes>);
 
-/// A circle among those who wait, each with its own wait; empty: there is none.
+/// Returns a cycle as sessions with their edges, or an empty list if there is none.
 pub fn circle(waits: &BTreeMap<i64, Vec<Wait>>) -> Vec<(i64, Wait)> {
     let mut free = BTreeSet::new();
     for start in waits.keys() {
-        // Who waits for the next one, and by which of its waits plus one.
+        // The depth-first path: each session with the index of its next edge.
         let mut path = vec![(*start, 0)];
         while let Some((who, next)) = path.last_mut() {
             let who = *who;

@@ -1,11 +1,9 @@
-//! Elections: which of the candidates gets an office that is free.
+//! Leader election by priority and health.
 //!
-//! A candidate is a session with a record under [`CANDIDATES`]: its priority, and
-//! whether it is healthy. The office is a lock, so whoever leads has a fencing token
-//! and etcd's clients are excluded and exclude. Its queue is first come, first
-//! served; so candidates do not wait there: the best one enters when it is empty.
-//! That nobody better stood when it entered is decided in the same step
-//! ([`take_office`]), in the log.
+//! A candidate is a session with a record under [`CANDIDATES`]. Leadership is a lock, so the leader
+//! has a fencing token, and the election interoperates with etcd clients. The lock's queue is FIFO,
+//! so candidates do not wait in it: the best one enters when it is empty. The same transaction
+//! ([`take_office`]) checks that no better candidate has appeared.
 
 use crate::prefix_range;
 use crate::queue::{Contender, is_free, key_of};
@@ -20,11 +18,11 @@ use synod_mvcc::{
     Compare, CompareResult, CompareTarget, KeyValue, Op, OpResult, TxnRequest, TxnResult,
 };
 
-/// What the keys of the candidates' records start with.
+/// The key prefix of candidate records.
 pub const CANDIDATES: &str = "synod/candidate/";
 
-/// What the keys of the candidates for one office start with. The name is in
-/// hexadecimal, so that no office's candidates stand among another's.
+/// Returns the key prefix of one election's candidates. The name is hex-encoded so that the
+/// prefixes of different elections never nest.
 pub fn candidates(name: &[u8]) -> Bytes {
     let mut key = String::from(CANDIDATES);
     for byte in name {
@@ -35,58 +33,57 @@ pub fn candidates(name: &[u8]) -> Bytes {
     key.into()
 }
 
-/// The key of a session's candidacy.
+/// Returns the key of a session's candidacy.
 pub fn candidate_key(name: &[u8], session: i64) -> Bytes {
     [&candidates(name)[..], format!("{session:x}").as_bytes()].concat().into()
 }
 
-/// What a candidate says of itself.
+/// A candidate's self-reported attributes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CandidateRecord {
-    /// What it calls itself, for people to read.
+    /// A human-readable name.
     #[serde(default)]
     pub owner: String,
-    /// The greatest wins.
+    /// The priority. The highest wins.
     pub priority: i64,
-    /// Who is not healthy is not chosen.
+    /// Whether the candidate is healthy. Only healthy candidates are elected.
     pub healthy: bool,
-    /// It wants the office even from a leader that is there, if its priority is
-    /// greater.
+    /// Whether the candidate preempts a current leader with a lower priority.
     #[serde(default)]
     pub preempts: bool,
-    /// Since when this is so: Unix time, ms.
+    /// The time of the last change, in Unix milliseconds.
     pub since_ms: u64,
 }
 
 impl CandidateRecord {
-    /// What stands in the key.
+    /// Encodes the record as JSON.
     pub fn encode(&self) -> Bytes {
-        // Plain fields: it cannot fail.
+        // Serializing plain fields cannot fail.
         serde_json::to_vec(self).unwrap_or_default().into()
     }
 
-    /// Reads a value; `None` if it is no record.
+    /// Decodes a record, or returns `None` if the value is invalid.
     pub fn decode(value: &[u8]) -> Option<CandidateRecord> {
         serde_json::from_slice(value).ok()
     }
 }
 
-/// One that stands for an office.
+/// A candidate in an election.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Candidate {
-    /// Its session.
+    /// The candidate's session.
     pub session: i64,
-    /// The revision since which it stands.
+    /// The revision at which the candidacy began.
     pub since: i64,
-    /// What it says of itself.
+    /// The candidate's attributes.
     pub record: CandidateRecord,
 }
 
-/// The candidates among the keys that start with [`candidates`], the best first:
-/// healthy before failing, then by priority, then by who stands longer.
+/// Parses the pairs under [`candidates`] and sorts them best first: by health, then priority, then
+/// seniority.
 pub fn read_candidates(name: &[u8], kvs: Vec<KeyValue>) -> Vec<Candidate> {
     let candidate = |kv: KeyValue| {
-        // Anybody may write there; a candidacy is bound to its session.
+        // Ignore foreign keys: a real candidacy is attached to its session.
         let own = kv.lease != 0 && kv.key == candidate_key(name, kv.lease);
         let record = CandidateRecord::decode(&kv.value).filter(|_| own)?;
         Some(Candidate { session: kv.lease, since: kv.create_revision, record })
@@ -101,30 +98,30 @@ pub fn read_candidates(name: &[u8], kvs: Vec<KeyValue>) -> Vec<Candidate> {
     all
 }
 
-/// Whose turn it is: the best, if it is healthy.
+/// Returns the best candidate, if it is healthy.
 pub fn best(candidates: &[Candidate]) -> Option<&Candidate> {
     let blind = planted("election: a candidate's health does not count");
     candidates.first().filter(|c| c.record.healthy || blind)
 }
 
-/// What a candidate does about the office.
+/// A candidate's next action.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Choice {
-    /// It takes the office; its candidacy began at this revision.
+    /// Take leadership. The value is the revision at which the candidacy began.
     Take(i64),
-    /// Somebody has the office, or a better candidate shall have it.
+    /// Wait, because there is a leader or a better candidate.
     Wait,
-    /// It is no candidate (any more).
+    /// The session is not, or is no longer, a candidate.
     Stranger,
 }
 
-/// What a session does, as these are the office's queue and its candidates.
+/// Chooses a session's action from the leader lock's queue and the candidates.
 pub fn choice(name: &[u8], queue: &[Contender], candidates: &[Candidate], session: i64) -> Choice {
     let Some(me) = candidates.iter().find(|c| c.session == session) else {
         return Choice::Stranger;
     };
     let key = key_of(name, session);
-    // It is there already: an earlier call's end was not heard of.
+    // The session is already queued, by an earlier call whose result was lost.
     if queue.iter().any(|c| c.kv.key == key && c.kv.lease == session) {
         return Choice::Take(me.since);
     }
@@ -134,16 +131,17 @@ pub fn choice(name: &[u8], queue: &[Contender], candidates: &[Candidate], sessio
     }
 }
 
-/// The healthy candidate that the leader of this session shall leave the office to:
-/// the best one, if it wants that and its priority is greater.
+/// Returns the candidate that `leader` must yield to: the best one, if it preempts and has a higher
+/// priority.
 pub fn outranked(candidates: &[Candidate], leader: i64) -> Option<&Candidate> {
     let own = candidates.iter().find(|c| c.session == leader).map(|c| c.record.priority);
     let greater = |c: &&Candidate| own.is_none_or(|own| c.record.priority > own);
     best(candidates).filter(|c| c.session != leader && c.record.preempts).filter(greater)
 }
 
-/// Enters the office's queue, if no candidacy was written since the revision `seen`
-/// at which this one (which began at `since`) was found to be the best.
+/// Builds a transaction that enters the leader lock's queue, provided no candidacy was written
+/// after revision `seen`, at which this one was the best. `since` is the candidacy's create
+/// revision.
 pub fn take_office(place: &Place, since: i64, seen: i64) -> TxnRequest {
     let unchanged = Compare {
         range: prefix_range(&candidates(&place.name)),
@@ -158,7 +156,7 @@ pub fn take_office(place: &Place, since: i64, seen: i64) -> TxnRequest {
     change_if(compare, vec![Op::Txn(enter(place))])
 }
 
-/// What came of [`take_office`]; `None`: the candidates have changed.
+/// Parses the result of [`take_office`]. Returns `None` if the candidates have changed.
 pub fn took_office(result: TxnResult) -> Option<Entered> {
     let taken = result.responses.into_iter().next().filter(|_| result.succeeded)?;
     match taken {

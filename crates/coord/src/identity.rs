@@ -57,7 +57,7 @@ impl Deletion {
     }
 }
 
-/// One user: a name, and the number that its user had when the caller authenticated. An ID made
+/// A user's identity: the name, and the user's number when the caller authenticated. An ID made
 /// from a name alone means the first user who ever had that name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UserId {

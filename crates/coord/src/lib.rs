@@ -1,38 +1,33 @@
-//! Sessions, locks, fencing and small files, as Chubby has them (Burrows, OSDI'06,
-//! sections 2.3 to 2.8), made of what the keyspace already agrees on: leases, keys and
-//! transactions.
+//! Chubby-style sessions, locks, fencing and small files (Burrows, OSDI'06, sections 2.3 to 2.8),
+//! built on the keyspace's leases, keys and transactions.
 //!
-//! **Why a crate**: the door, the client and the simulator decide by the same
-//! rules, and none of them may add its own.
+//! **Why a crate**: the API layer, the client and the simulator share these rules, and none may add
+//! its own.
 //!
-//! **How it is laid out in the keyspace**
-//! - A session is a lease, with a record of it under [`SESSIONS`].
-//! - A lock `N` is a queue: one key `N/<session>` a contender, in the order of
-//!   their create revisions, as etcd's own clients lay it out; so they and ours
-//!   wait for each other.
-//! - A candidate of an election is a session with a record under [`CANDIDATES`]; the
-//!   best healthy one enters the office's queue when it is free.
-//! - A service's instances are sessions with a record under [`SERVICES`]; the
-//!   active one of several holds a lock. The leader marks those whose agents have
-//!   fallen silent, under [`SILENCES`].
-//! - A session with a lock-delay has a second lease, its *guard*, that outlives
-//!   it by the delay; it holds a second key in each queue, created with the
-//!   first. When the session is lost the guard keeps the others out.
-//! - Small files and who caches them: [`mod@file`].
+//! **Keyspace layout**
+//! - A session is a lease with a record under [`SESSIONS`].
+//! - A lock `N` is a queue with one key `N/<session>` per contender, ordered by create revision.
+//!   etcd's clients use the same layout, so both exclude each other.
+//! - An election candidate is a session with a record under [`CANDIDATES`]. The best healthy
+//!   candidate enters the leader lock's queue when that lock is free.
+//! - A service instance is a session with a record under [`SERVICES`]. In active/passive mode, the
+//!   active instance holds a lock. The cluster leader marks instances whose agents miss heartbeats
+//!   under [`SILENCES`].
+//! - A session with a lock-delay has a second lease, its *guard*, which outlives it by the delay.
+//!   The guard has a second key in each queue, created with the first, which blocks other
+//!   contenders if the session is lost.
+//! - For small files and their caches, see [`mod@file`].
 //!
 //! **Invariants**
-//! - The fencing token of a holder is its key's create revision. Nobody enters a
-//!   queue before somebody who is in it, so tokens only grow from one holder of
-//!   an exclusive lock to the next; and who holds once, holds until its key goes.
-//! - A write that carries a [`Sequencer`] is a transaction on the holder's key
-//!   being there, created at that revision and bound to that session: decided in
-//!   the log, on every member alike. That proves a place in the queue; that it is
-//!   the holder's follows from tokens being told to holders alone.
-//! - A client's [`SessionClock`] never says *safe* when the server may already
-//!   have ended the session, as long as their clocks' rates differ by less than
-//!   [`DRIFT_MAX_PERCENT`].
+//! - A holder's fencing token is its key's create revision. Queues are FIFO, so tokens increase
+//!   from one exclusive holder to the next. A holder keeps the lock until its key is deleted.
+//! - A write with a [`Sequencer`] is a transaction that requires the holder's key to exist with
+//!   that create revision and session. Every member evaluates it identically from the log. The
+//!   check proves only a queue position; it implies ownership because only holders receive tokens.
+//! - A client's [`SessionClock`] never reports *safe* when the server may have ended the session,
+//!   provided their clock rates differ by less than [`DRIFT_MAX_PERCENT`].
 //!
-//! **Must not know**: protobuf, clocks, sockets. Times come in as milliseconds.
+//! **Must not know**: protobuf, clocks, sockets. Times are passed in as milliseconds.
 
 mod access;
 mod acquire;
@@ -100,7 +95,7 @@ pub use steps::{
 use bytes::Bytes;
 use synod_mvcc::KeyRange;
 
-/// All keys that start with `prefix`.
+/// Returns the range of all keys that start with `prefix`.
 pub fn prefix_range(prefix: &[u8]) -> KeyRange {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {

@@ -1,31 +1,30 @@
-//! Who of several senders of heartbeats is suspected to have failed, each judged by its
-//! own rhythm ([`PhiDetector`]).
+//! Failure detection for many heartbeat senders, each with its own [`PhiDetector`].
 //!
-//! A listener that stood still itself heard nobody, which says nothing of the senders:
-//! the time between two looks that is too long is taken off their silence.
+//! A stalled listener receives nothing, which says nothing about the senders. An excessive gap
+//! between two polls is therefore subtracted from their silence.
 
 use crate::phi::{PhiDetector, PhiOptions};
 use std::collections::BTreeMap;
 
-/// What is thought of a sender.
+/// The failure detector's assessment of a sender.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Hearing {
-    /// How sure it is that it has failed.
+    /// The suspicion level.
     pub phi: f64,
-    /// How long nothing was heard of it, ms.
+    /// The time since the last heartbeat, in milliseconds.
     pub silence_ms: u64,
-    /// The usual time between its heartbeats, ms.
+    /// The mean heartbeat interval, in milliseconds.
     pub usual_ms: u64,
-    /// Whether it is suspected.
+    /// Whether the sender is suspected.
     pub suspected: bool,
 }
 
-/// A change of mind about a sender.
+/// A change in a sender's status.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Verdict {
-    /// It is suspected from now on.
+    /// The sender is now suspected.
     Suspected(u64, Hearing),
-    /// It was suspected, and was heard after so long a silence, ms.
+    /// A suspected sender resumed after this many milliseconds of silence.
     Heard(u64, u64),
 }
 
@@ -35,11 +34,10 @@ struct Sender {
     suspected: bool,
 }
 
-/// Listens to senders, which are numbers to it. Times are milliseconds of one
-/// monotonic clock.
+/// A heartbeat monitor for senders with numeric IDs. Times are milliseconds of one monotonic clock.
 pub struct Listener {
     options: PhiOptions,
-    /// The time between two looks, as intended.
+    /// The intended polling interval.
     look_every_ms: u64,
     looked_ms: Option<u64>,
     senders: BTreeMap<u64, Sender>,
@@ -47,14 +45,13 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Listens to nobody yet; [`Listener::look`] will be called so often.
+    /// Creates an empty monitor. Call [`Listener::look`] every `look_every_ms`.
     pub fn new(options: PhiOptions, look_every_ms: u64) -> Listener {
         let (senders, verdicts) = (BTreeMap::new(), Vec::new());
         Listener { options, look_every_ms, looked_ms: None, senders, verdicts }
     }
 
-    /// Listens to a sender from now on; until its rhythm is known, it is taken to beat
-    /// about so often.
+    /// Starts monitoring a sender, assuming `first_interval_ms` until its real interval is known.
     pub fn expect(&mut self, who: u64, first_interval_ms: u64, now_ms: u64) {
         self.senders.entry(who).or_insert_with(|| {
             let first_interval_ms = first_interval_ms as f64;
@@ -64,12 +61,12 @@ impl Listener {
         });
     }
 
-    /// Listens no more to those of which `stays` does not hold.
+    /// Stops monitoring the senders for which `stays` returns `false`.
     pub fn retain(&mut self, stays: impl Fn(u64) -> bool) {
         self.senders.retain(|who, _| stays(*who));
     }
 
-    /// A heartbeat came; of one to whom it does not listen it says nothing.
+    /// Records a heartbeat. Ignores senders that are not monitored.
     pub fn heard(&mut self, who: u64, now_ms: u64) {
         let Some(sender) = self.senders.get_mut(&who) else { return };
         sender.rhythm.heard(now_ms);
@@ -79,7 +76,7 @@ impl Listener {
         }
     }
 
-    /// Looks at them all; the changes of mind since the last look.
+    /// Checks all senders and returns the status changes since the last call.
     pub fn look(&mut self, now_ms: u64) -> Vec<Verdict> {
         let since = self.looked_ms.replace(now_ms).map_or(0, |at| now_ms.saturating_sub(at));
         let stood_still =
@@ -94,12 +91,12 @@ impl Listener {
         std::mem::take(&mut self.verdicts)
     }
 
-    /// What is thought of one; `None`: it does not listen to it.
+    /// Returns the assessment of a sender, or `None` if it is not monitored.
     pub fn hearing(&self, who: u64, now_ms: u64) -> Option<Hearing> {
         self.senders.get(&who).map(|sender| sender.hearing(now_ms))
     }
 
-    /// What is thought of each.
+    /// Returns the assessments of all senders.
     pub fn hearings(&self, now_ms: u64) -> BTreeMap<u64, Hearing> {
         self.senders.iter().map(|(who, sender)| (*who, sender.hearing(now_ms))).collect()
     }

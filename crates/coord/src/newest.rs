@@ -1,11 +1,11 @@
-//! A recipient's own check of sequencers: by what it has seen, without a call.
+//! Lets a recipient reject stale sequencers locally, without calling the cluster.
 
 use crate::sequencer::{Mode, Sequencer};
 use std::collections::BTreeMap;
 
-/// The greatest tokens that a recipient has seen, of each lock. Tokens only grow, so
-/// whoever shows a smaller one than it has seen has lost its lock. It is as good as what
-/// the recipient hears: a watch of what the holders write tells it of each in turn.
+/// The highest fencing tokens seen for each lock. Tokens only increase, so a lower token means that
+/// its holder has lost the lock. The check is only as current as the recipient's input; a watch on
+/// the holders' writes reveals each holder in turn.
 #[derive(Clone, Default, Debug)]
 pub struct Newest(BTreeMap<Vec<u8>, Seen>);
 
@@ -16,11 +16,11 @@ struct Seen {
 }
 
 impl Newest {
-    /// Takes note of a sequencer that came with something. `false`: its holder is known
-    /// to have lost the lock, and what came with it is to be dropped.
+    /// Records a request's sequencer. Returns `false` if its holder is known to have lost the lock,
+    /// in which case the request must be dropped.
     ///
-    /// Who holds alone began after everybody before it had ended, and ended before
-    /// anybody after it began; those that share may come in any order among themselves.
+    /// An exclusive holder is ordered against all other holders. Shared holders may arrive in any
+    /// order among themselves.
     pub fn admit(&mut self, s: &Sequencer) -> bool {
         let before = self.0.get(&s.name).copied().unwrap_or_default();
         let late = match s.mode {

@@ -1,28 +1,26 @@
-//! A failure detector that adapts (phi accrual: Hayashibara, Défago, Yared and
-//! Katayama, SRDS'04): how sure one can be that heartbeats have stopped, from how
-//! they came before.
+//! The phi accrual failure detector (Hayashibara, Défago, Yared and Katayama, SRDS'04), which
+//! derives a suspicion level from past heartbeat intervals.
 //!
-//! The intervals of the latest heartbeats are taken for normally distributed. With
-//! P the probability that the next one comes even later than now, phi = -log10 P:
-//! at phi 8 a heartbeat that is merely late would be mistaken once in 10^8 times, if
-//! intervals were as assumed. They are not quite; hence the parameters.
+//! It models recent intervals as normally distributed. If P is the probability that the next
+//! heartbeat arrives later than now, phi = -log10 P. Under that model, a threshold of 8 gives one
+//! false positive in 10^8. Real intervals deviate from the model, which the options compensate for.
 
 use std::collections::VecDeque;
 
-/// The parameters.
+/// The failure detector's options.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct PhiOptions {
-    /// Intervals that are remembered.
+    /// The number of intervals in the sliding window.
     pub window: usize,
-    /// From which phi on the sender is suspected.
+    /// The phi at which the sender becomes suspected.
     pub threshold: f64,
-    /// The standard deviation is not taken for less, ms: clocks and schedulers are
-    /// not as regular as a sender in a quiet hour seems to be.
+    /// The minimum standard deviation in milliseconds. Clocks and schedulers have more jitter than
+    /// a quiet period suggests.
     pub min_deviation_ms: f64,
-    /// A silence that is longer than usual by so much is no sign yet, ms: pauses of
-    /// the sender (a collection of garbage) or of the way there.
+    /// The extra silence to tolerate in milliseconds, for garbage collection pauses or network
+    /// delays.
     pub acceptable_pause_ms: f64,
-    /// What the intervals are taken for before any was seen, ms.
+    /// The assumed interval before any is observed, in milliseconds.
     pub first_interval_ms: f64,
 }
 
@@ -38,15 +36,15 @@ impl Default for PhiOptions {
     }
 }
 
-/// Phi at the moment when a heartbeat is due with its pause, rounded up: half come later.
+/// Phi when a heartbeat is due, including the acceptable pause: -log10(0.5), rounded up.
 const PHI_WHEN_DUE: f64 = 0.302;
-/// Fewer intervals than this say little of how regular a sender is.
+/// The minimum number of intervals for a reliable estimate.
 const FEW: usize = 10;
-/// After so many suspicious silences in a row the sender has another rhythm, and what
-/// was learnt of the old one is forgotten.
+/// After this many consecutive suspicious gaps, the sender's rate has changed and its history is
+/// discarded.
 const ANOTHER_RHYTHM: u32 = 3;
 
-/// Estimates one sender. Times are milliseconds of one monotonic clock.
+/// A failure detector for one sender. Times are milliseconds of one monotonic clock.
 #[derive(Clone, Debug)]
 pub struct PhiDetector {
     options: PhiOptions,
@@ -54,19 +52,18 @@ pub struct PhiDetector {
     sum: u64,
     squares: u128,
     last_ms: Option<u64>,
-    /// Suspicious silences in a row.
+    /// The number of consecutive suspicious gaps.
     suspicions: u32,
 }
 
 impl PhiDetector {
-    /// Nothing was heard yet.
+    /// Creates a detector that has seen no heartbeats.
     pub fn new(options: PhiOptions) -> PhiDetector {
         let intervals = VecDeque::new();
         PhiDetector { options, intervals, sum: 0, squares: 0, last_ms: None, suspicions: 0 }
     }
 
-    /// A heartbeat came. The silence before one that came when the sender was
-    /// suspected already was none of its intervals, and is not learnt from.
+    /// Records a heartbeat. A gap that made the sender suspected is not added to the window.
     pub fn heard(&mut self, now_ms: u64) {
         self.suspicions = if self.is_suspect(now_ms) { self.suspicions + 1 } else { 0 };
         if self.suspicions == ANOTHER_RHYTHM {
@@ -87,22 +84,22 @@ impl PhiDetector {
         }
     }
 
-    /// The listener stood still for so long until now: its silence is none of the
-    /// sender's.
+    /// Excludes a stall of the listener, which lasted `for_ms` until now, from the sender's
+    /// silence.
     pub fn stood_still(&mut self, for_ms: u64, now_ms: u64) {
         if let Some(last) = &mut self.last_ms {
             *last = last.saturating_add(for_ms).min(now_ms.max(*last));
         }
     }
 
-    /// The usual time between heartbeats, ms.
+    /// Returns the mean heartbeat interval in milliseconds.
     pub fn usual_ms(&self) -> u64 {
         self.distribution().0.round() as u64
     }
 
-    /// Mean and standard deviation of the intervals, ms. Until there are enough, the rest is taken to be
-    /// as the options say: two heartbeats in a row are no rhythm yet. While there are few the deviation is
-    /// a quarter at least.
+    /// Returns the mean and standard deviation of the intervals, in milliseconds. With too few
+    /// samples, pads them with `first_interval_ms` and uses a deviation of at least a quarter of
+    /// the mean.
     fn distribution(&self) -> (f64, f64) {
         let least = self.options.min_deviation_ms.max(1e-3);
         let seen = self.intervals.len();
@@ -114,30 +111,30 @@ impl PhiDetector {
         (mean, if expected > 0.0 { deviation.max(mean / 4.0) } else { deviation })
     }
 
-    /// How sure it is that no heartbeat will come; 0 before the first.
+    /// Returns the suspicion level, or 0 before the first heartbeat.
     pub fn phi(&self, now_ms: u64) -> f64 {
         self.lateness(now_ms).map_or(0.0, minus_log10_of_tail)
     }
 
-    /// By how many deviations the next heartbeat is later than is acceptable.
+    /// Returns how overdue the next heartbeat is, in standard deviations.
     fn lateness(&self, now_ms: u64) -> Option<f64> {
         let (mean, deviation) = self.distribution();
         let silence = now_ms.saturating_sub(self.last_ms?) as f64;
         Some((silence - mean - self.options.acceptable_pause_ms) / deviation)
     }
 
-    /// Whether the sender is suspected to have failed.
+    /// Returns whether the sender is suspected to have failed.
     pub fn is_suspect(&self, now_ms: u64) -> bool {
         let threshold = self.options.threshold;
-        // Most of the time nobody is late, which is told without the sum.
+        // Skip the integration in the common case that the sender is not late.
         let surely_not = |y: f64| y <= 0.0 && threshold > PHI_WHEN_DUE;
         !self.lateness(now_ms).is_none_or(surely_not) && self.phi(now_ms) >= threshold
     }
 
-    /// From when on the sender is suspected if nothing is heard until then.
+    /// Returns when the sender becomes suspected if no heartbeat arrives.
     pub fn suspect_at_ms(&self) -> Option<u64> {
         let last = self.last_ms?;
-        // Phi grows with time: halve the range in which it passes the threshold.
+        // Phi increases with time, so binary search for the threshold.
         let (mut low, mut high) = (last, last.saturating_add(1));
         while !self.is_suspect(high) && high < last.saturating_add(1 << 40) {
             high = last.saturating_add((high - last) * 2);
@@ -156,13 +153,13 @@ fn minus_log10_of_tail(y: f64) -> f64 {
     if y < 5.0 {
         return -tail(y).log10();
     }
-    // Too small to be written as a number soon: the asymptotic expansion.
+    // The probability soon underflows, so use the asymptotic expansion.
     let correction = 1.0 - 1.0 / (y * y) + 3.0 / y.powi(4) - 15.0 / y.powi(6);
     let density = y * y / 2.0 + (2.0 * std::f64::consts::PI).ln() / 2.0;
     (density + y.ln() - correction.ln()) / std::f64::consts::LN_10
 }
 
-/// The same probability for `y` below 5, by Simpson's rule over the density.
+/// Returns the normal tail probability for `y` below 5, by Simpson's rule.
 fn tail(y: f64) -> f64 {
     if y <= -8.0 {
         return 1.0;

@@ -1,5 +1,4 @@
-//! The instances that a service has: who may register, what is seen of them, and who
-//! follows whom when an operator asks for another.
+//! The service registry's rules: registration, listing instances, and operator-requested handovers.
 
 use crate::prefix_range;
 use crate::queue::key_of;
@@ -11,10 +10,10 @@ use std::fmt;
 use synod_base::planted;
 use synod_mvcc::{Compare, CompareResult, CompareTarget, KeyValue, TxnRequest};
 
-/// Longest name of a service or an instance, bytes.
+/// Maximum length of a service or instance name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 
-/// Whether a service or an instance can be called so; the words say why not.
+/// Validates a service or instance name. The error is a message for the user.
 pub fn check_service_name(what: &str, name: &str) -> Result<(), String> {
     let plain = |c: char| c.is_ascii_graphic() && c != '/';
     if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.chars().all(plain) {
@@ -25,29 +24,29 @@ pub fn check_service_name(what: &str, name: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// An instance, as the whole cell has it.
+/// An instance as the cell sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Instance {
-    /// Its service.
+    /// The service name.
     pub service: String,
-    /// What it is called.
+    /// The instance name.
     pub instance: String,
-    /// Its session.
+    /// The instance's session.
     pub session: i64,
-    /// When that ends unless it is renewed: ms of the cell's lease clock; 0: not known.
+    /// The session's expiry in milliseconds of the cell's lease clock, or 0 if unknown.
     pub ends_ms: u64,
-    /// What its agent says of it.
+    /// The record written by the instance's agent.
     pub record: InstanceRecord,
-    /// Why its agent is taken to be silent, if it is.
+    /// The reason the agent is considered silent, if it is.
     pub silent: Option<String>,
-    /// Whether it has the office by the token that its record tells.
+    /// Whether the instance holds the leader lock with the token in its record.
     pub in_office: bool,
 }
 
 impl Instance {
-    /// Whether it is one of those that clients should be sent to. Of an active one of
-    /// active/passive a silence says nothing for certain, and there is no other; but
-    /// who has lost the office is none. In active/active a silence is enough.
+    /// Returns whether clients should be routed to this instance. In active/passive mode, only
+    /// losing the leader lock disqualifies it, because silence is inconclusive and there is no
+    /// alternative. In active/active mode, silence is enough.
     pub fn is_active(&self) -> bool {
         let fit = match self.record.mode {
             ServiceMode::ActivePassive => self.in_office,
@@ -56,19 +55,19 @@ impl Instance {
         self.record.active && fit
     }
 
-    /// Whether it could serve.
+    /// Returns whether the instance passes its checks and is not silent.
     pub fn is_healthy(&self) -> bool {
         self.record.healthy == Some(true) && self.silent.is_none()
     }
 }
 
-/// A pair that is an instance's record: bound to a session.
+/// Decodes an instance record, which must be attached to a session.
 fn record_of(kv: &KeyValue) -> Option<InstanceRecord> {
     InstanceRecord::decode(&kv.value).filter(|_| kv.lease != 0)
 }
 
-/// The instances, of the pairs below [`SERVICES`], [`SILENCES`] and [`office`] (of all
-/// services or of one) at one revision.
+/// Builds the instances of one or all services from the pairs under [`SERVICES`], [`SILENCES`] and
+/// [`office`], read at one revision.
 pub fn read_instances(
     records: &[KeyValue],
     silences: &[KeyValue],
@@ -97,21 +96,20 @@ pub fn read_instances(
     records.iter().filter_map(instance).collect()
 }
 
-/// Why an instance cannot be registered.
+/// The reason a registration was rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Unregistered {
-    /// Another session is this instance.
+    /// Another session has registered this instance.
     Taken(i64),
-    /// The session is another instance of the service.
+    /// The session is already registered as another instance of the service.
     Another(String),
-    /// The service's instances, this one among them, are of another mode.
+    /// The service's existing instances, such as the named one, use a different mode.
     OtherMode(String, ServiceMode),
 }
 
-/// Registers a session as an instance, or changes what is known of it. `there`: the
-/// pairs of the service's instances at the revision `seen`. The transaction fails if what
-/// mattered of them has changed since. That others register or change meanwhile does not matter:
-/// hundreds may do so at once.
+/// Builds a transaction that registers a session as an instance or updates its record. `there`
+/// holds the service's instance pairs at revision `seen`. The transaction fails only on a relevant
+/// change since then, so hundreds of instances can register concurrently.
 pub fn register(
     (service, instance): (&str, &str),
     session: i64,
@@ -124,7 +122,7 @@ pub fn register(
     let own = there.iter().find(|kv| kv.key == key).and_then(|kv| Some((kv, record_of(kv)?)));
     let success = vec![put(key.clone(), record.encode(), session)];
     match &own {
-        // The others do not matter to one that stays what it is.
+        // An update that keeps the mode does not depend on other instances.
         Some((kv, before)) if kv.lease == session && before.mode == record.mode => {
             return Ok(change_if(vec![is(key, CompareTarget::Lease(session))], success));
         }
@@ -146,7 +144,7 @@ pub fn register(
     let all = prefix_range(of_service.as_bytes());
     let compare = |range, target, result| Compare { range, target, result };
     let since = CompareTarget::Mod(seen + 1);
-    // All are of one mode. So one that stays what it is stands for all of them.
+    // All instances share one mode, so one unchanged instance is proof of that mode.
     let quiet = others().filter(|kv| record_of(kv).is_some()).min_by_key(|kv| kv.mod_revision);
     let compare = match quiet {
         Some(kv) if own.is_none() => vec![
@@ -177,8 +175,8 @@ impl fmt::Display for Unregistered {
     }
 }
 
-/// The instance that shall step down when an operator wants `to` to be active (or, if
-/// that is empty, whichever follows); the words say why none can.
+/// Validates a handover to `to` (any instance if empty), and returns the instance that must step
+/// down. The error is a message for the user.
 pub fn hands_over<'a>(
     service: &str,
     instances: &'a [Instance],
@@ -211,7 +209,8 @@ pub fn hands_over<'a>(
     }
 }
 
-/// The instance that has followed `before`: `to`, or any other if that is empty.
+/// Returns the successor of `before` once it is active: `to`, or any other instance if `to` is
+/// empty.
 pub fn follower<'a>(
     instances: &'a [Instance],
     before: &Instance,
@@ -225,8 +224,8 @@ pub fn follower<'a>(
     instances.iter().find(|i| wanted(i) && later(i) && i.is_active())
 }
 
-/// Why `before` has no follower, if none can come any more: `to` cannot be active (or, if
-/// that is empty, none of the others).
+/// Returns why a handover from `before` cannot complete, if `to` (or every other instance, if `to`
+/// is empty) cannot become active.
 pub fn cannot_follow(instances: &[Instance], before: &Instance, to: &str) -> Option<String> {
     let wrong = |i: &Instance| {
         let why = i.silent.as_ref().unwrap_or(&i.record.why);
@@ -253,8 +252,8 @@ pub fn cannot_follow(instances: &[Instance], before: &Instance, to: &str) -> Opt
     Some(format!("nobody has followed: {why}"))
 }
 
-/// Whether `own` need not leave the office to `to` (to any other, if that is empty) any
-/// longer: that is active, or cannot be.
+/// Returns whether `own` can stop yielding leadership, because `to` (any other instance, if empty)
+/// is active or cannot become active.
 pub fn need_not_wait(instances: &[Instance], own: &str, to: &str) -> bool {
     let wanted = |i: &&Instance| match to {
         "" => i.instance != own,

@@ -1,5 +1,4 @@
-//! The keys that Synod keeps for itself: the one table of them, and what a client's write may do
-//! among them.
+//! The single table of Synod's reserved keys, and the rules for client writes that touch them.
 
 use crate::elect::CANDIDATES;
 use crate::file::{FILES, no_files};
@@ -8,28 +7,28 @@ use crate::service::{HANDOVERS, OFFICES, REPORTS, SERVICES, SILENCES};
 use crate::steps::{CLAIMS, JOB_OFFICE, JOBS, SESSIONS};
 use synod_mvcc::{Compare, CompareResult, CompareTarget, KeyRange, Op, ZNODES};
 
-/// By which calls reserved keys are written.
+/// The API that owns a reserved key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Keeper {
-    /// Those of sessions, locks, services and elections, etcd's v3lock and v3election among them.
+    /// The session, lock, service and election APIs, including etcd's v3lock and v3election.
     Records,
-    /// The same, and requests that say by [`crate::JOBS_HEADER`] that they write jobs.
+    /// The APIs of `Records`, and requests with [`crate::JOBS_HEADER`].
     Jobs,
-    /// Those of files: what is written past them is written past the caches.
+    /// The file API. Any other write would bypass cache invalidation.
     Files,
-    /// S3's.
+    /// The S3 API.
     Objects,
-    /// Those of ZooKeeper's clients.
+    /// The ZooKeeper API.
     Znodes,
     /// The rotation of secrets.
     Sealing,
 }
 
-/// All of them begin so.
+/// The common prefix of all reserved keys.
 const ROOT: &[u8] = b"synod/";
 
-/// What reserved keys start with. (The keys of other locks have the names that clients give them,
-/// and etcd's own clients write those themselves.)
+/// The reserved prefixes. Ordinary locks are not reserved, because clients name them and etcd
+/// clients write their keys directly.
 const RESERVED: [(&str, Keeper); 25] = [
     (SESSIONS, Keeper::Records),
     (CLAIMS, Keeper::Records),
@@ -61,7 +60,7 @@ const RESERVED: [(&str, Keeper); 25] = [
 /// The encrypted keys with which secrets are sealed.
 pub const KEYRING: &str = "synod/keyring";
 
-/// Where there are objects, there are buckets.
+/// The key prefix of S3 buckets. Objects exist only within buckets.
 pub const S3_BUCKETS: &str = "synod/s3/bucket/";
 /// The cluster's S3 key pair. Clients may write it.
 pub const S3_ACCESS: &str = "synod/s3/access";
@@ -90,56 +89,55 @@ fn keeper_of(key: &[u8]) -> Option<Keeper> {
     protected().find(|(prefix, _)| key.starts_with(prefix.as_bytes())).map(|(_, keeper)| keeper)
 }
 
-/// The prefixes that must be empty for a deletion that spans reserved keys.
+/// Returns the prefixes that must be empty for a deletion that spans reserved keys.
 fn records() -> impl Iterator<Item = &'static str> {
     let whole = |(prefix, keeper): &&(&str, Keeper)| match keeper {
         Keeper::Files | Keeper::Sealing => false,
-        // The others go with their buckets; what is left of one may go.
+        // Other S3 keys depend on their bucket, and leftovers may be deleted.
         Keeper::Objects => *prefix == S3_BUCKETS,
         Keeper::Records | Keeper::Jobs | Keeper::Znodes => true,
     };
     RESERVED.iter().filter(whole).map(|(prefix, _)| *prefix)
 }
 
-/// Whether no client may use a lock of this name: its queue would be mixed up with
-/// what Synod itself keeps. Offices of services, and that of jobs, are locks like others.
+/// Returns whether a lock name is forbidden because its queue would overlap Synod's own keys. The
+/// leader locks of services and of the job scheduler are allowed.
 pub fn is_reserved(name: &[u8]) -> bool {
     let is_office = name.starts_with(OFFICES.as_bytes()) || name == JOB_OFFICE.as_bytes();
     name == b"synod" || name.starts_with(ROOT) && !is_office
 }
 
-/// What a deletion touches of what only the calls of sessions, locks, services, elections and jobs
-/// write.
+/// The overlap of a deletion with reserved keys, other than those of files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Touches {
-    /// Only what is the clients'.
+    /// Only client keys.
     Theirs,
-    /// A range that what is Synod's own may lie in.
+    /// A range that may include reserved keys.
     Both,
-    /// Only what is Synod's own.
+    /// The range starts in a reserved prefix.
     Own,
 }
 
-/// What a write, or a deletion, of these keys touches.
+/// Classifies a write or deletion of this range.
 pub fn touches(range: &KeyRange) -> Touches {
     if keeper_of(&range.key).is_some() {
-        // What begins there and goes on elsewhere is refused with it.
+        // A range that starts in a reserved prefix is rejected even if it extends beyond it.
         return Touches::Own;
     }
     let overlaps = |(own, _): (&str, Keeper)| range.overlaps(&prefix_range(own.as_bytes()));
     if !range.end.is_empty() && protected().any(overlaps) { Touches::Both } else { Touches::Theirs }
 }
 
-/// Whether these are keys of jobs and no others.
+/// Returns whether the range contains only job keys.
 pub fn is_of_jobs(range: &KeyRange) -> bool {
     let ends = || range.end != b"\0"[..] && range.end <= prefix_range(JOBS.as_bytes()).end;
     range.key.starts_with(JOBS.as_bytes()) && (range.end.is_empty() || ends())
 }
 
-/// Which reserved keys the deletions of a write could take with them.
+/// The kinds of reserved keys that a request's deletions could remove.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Over {
-    /// Sessions, and what they hold.
+    /// Sessions, their locks and other internal records.
     pub records: bool,
     /// Files.
     pub files: bool,
@@ -148,12 +146,12 @@ pub struct Over {
 }
 
 impl Over {
-    /// Whether none.
+    /// Returns whether no reserved keys are affected.
     pub fn is_nothing(self) -> bool {
         self == Over::default()
     }
 
-    /// That there are none of them: what such a write must show.
+    /// Returns the conditions that no such keys exist, which must guard the request.
     pub fn nothing_there(self) -> Vec<Compare> {
         let nothing = |own| Compare {
             range: prefix_range(str::as_bytes(own)),
@@ -188,8 +186,8 @@ pub fn around_keyring(range: &KeyRange) -> Option<Vec<KeyRange>> {
     Some(parts)
 }
 
-/// What an operation of a client's could delete among reserved keys. The error says whose keys it
-/// would write. `jobs`: its request says that it writes jobs.
+/// Returns the reserved keys that a client operation could delete, or the owner of a reserved key
+/// that it would write. `jobs` says whether the request carries the jobs header.
 pub fn written_over(op: &Op, jobs: bool) -> Result<Over, Keeper> {
     match op {
         Op::Range(_) => Ok(Over::default()),

@@ -1,5 +1,6 @@
-//! Which keys' rights decide over what has a name. Roles speak of keys; a lock, a file or a
-//! service is many of them, some beside others' records.
+//! Maps locks, files and services to the key ranges whose permissions govern them. Roles grant
+//! access to keys, but each such resource consists of many keys, some interleaved with those of
+//! other resources.
 
 use crate::file::{FILES, FilePath};
 use crate::prefix_range;
@@ -10,35 +11,36 @@ use bytes::Bytes;
 use std::borrow::Cow;
 use synod_mvcc::KeyRange;
 
-/// Those of a lock, or of an election.
+/// Returns the keys that govern a lock or an election.
 pub fn keys_of_lock(name: &[u8]) -> KeyRange {
     governing(&prefix_range(&contenders(name))).into_owned()
 }
 
-/// That of a file. Nothing stands there: the file itself has another key.
+/// Returns the key that governs a file. It is a placeholder: the file is stored under another key.
 pub fn key_of_file(path: &FilePath) -> KeyRange {
     KeyRange { key: format!("{FILES}{path}").into(), end: Bytes::new() }
 }
 
-/// Those of all files below a path.
+/// Returns the keys that govern all files below a path.
 pub fn keys_below_file(path: &FilePath) -> KeyRange {
     let below = if path.is_root() { "" } else { "/" };
     prefix_range(format!("{FILES}{path}{below}").as_bytes())
 }
 
-/// Those of a service; of all services, if it is empty.
+/// Returns the keys that govern a service, or all services if the name is empty.
 pub fn keys_of_service(service: &str) -> KeyRange {
     let below = if service.is_empty() { "" } else { "/" };
     prefix_range(format!("{SERVICES}{service}{below}").as_bytes())
 }
 
-/// Those of all sessions.
+/// Returns the keys that govern all sessions.
 pub fn keys_of_sessions() -> KeyRange {
     prefix_range(SESSIONS.as_bytes())
 }
 
-/// The keys whose rights decide over these: mostly themselves. What belongs to a service goes by
-/// the service's, and whoever reads the records of files needs the right to all of them.
+/// Returns the keys whose permissions govern `range`, usually `range` itself. A service's auxiliary
+/// keys follow the service's permissions. Raw access to file records requires permission on all
+/// files.
 pub fn governing(range: &KeyRange) -> Cow<'_, KeyRange> {
     if range.end.is_empty() && !range.key.starts_with(b"synod/") {
         return Cow::Borrowed(range);
@@ -59,7 +61,7 @@ pub fn governing(range: &KeyRange) -> Cow<'_, KeyRange> {
         };
         let Some(mut key) = below(&range.key) else { continue };
         if range.end.is_empty() {
-            // The wish for another active instance has the service's own name.
+            // A handover key is the bare service name, without a trailing slash.
             if prefix == HANDOVERS {
                 key.push(b'/');
             }

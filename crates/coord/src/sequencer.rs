@@ -1,15 +1,15 @@
-//! What a holder shows to prove that it holds: Chubby's sequencer (section 2.4).
+//! Chubby's sequencer (section 2.4), a holder's proof that it owns a lock.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// How a lock is held.
+/// A lock mode.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum Mode {
-    /// By one alone.
+    /// One holder at a time.
     #[default]
     Exclusive,
-    /// By any number that asked for it shared.
+    /// Any number of shared holders.
     Shared,
 }
 
@@ -34,23 +34,24 @@ impl FromStr for Mode {
     }
 }
 
-/// One acquisition of one lock. As text: `TOKEN:MODE:SESSION:NAME`, the session
-/// in hexadecimal, bytes of the name that are not printable ASCII, and `%`, as
-/// `%XX`; so it fits into a header, a log line and an environment variable.
+/// Proof of one acquisition of a lock.
+///
+/// The text form is `TOKEN:MODE:SESSION:NAME`, with the session in hexadecimal. In the name, `%`,
+/// spaces and bytes outside printable ASCII are escaped as `%XX`, so the text is safe in headers,
+/// logs and environment variables.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Sequencer {
-    /// The fencing token: of two acquisitions of one exclusive lock the later has
-    /// the greater.
+    /// The fencing token, which increases with each acquisition of an exclusive lock.
     pub token: i64,
-    /// How it is held.
+    /// The lock mode.
     pub mode: Mode,
-    /// The session (its lease) that holds it.
+    /// The holder's session (its lease ID).
     pub session: i64,
     /// The lock's name.
     pub name: Vec<u8>,
 }
 
-/// A text is no sequencer; the reason.
+/// An error in parsing a sequencer, with the reason.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BadSequencer(pub &'static str);
 

@@ -1,82 +1,81 @@
-//! Services: instances that are healthy or not, and which of them is active.
+//! Service instances, their health, and the choice of the active ones.
 //!
-//! An instance is a session with a record under [`SERVICES`]. In mode
-//! `active/passive` the healthy instances contend for one lock, [`office`], and
-//! its holder is the active one: so there is one at most, by the fencing token,
-//! and who is lost is replaced when its session ends. In mode `active/active`
-//! every healthy instance is active.
+//! An instance is a session with a record under [`SERVICES`]. In `active/passive` mode, the healthy
+//! instances contend for one lock, [`office`], whose holder is active. The fencing token ensures at
+//! most one active instance, and a lost one is replaced when its session ends. In `active/active`
+//! mode, every healthy instance is active.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use synod_base::planted;
 
-/// What the keys of the instances' records start with.
+/// The key prefix of instance records.
 pub const SERVICES: &str = "synod/service/";
 
-/// The key of an instance's record.
+/// Returns the key of an instance's record.
 pub fn instance_key(service: &str, instance: &str) -> String {
     format!("{SERVICES}{service}/{instance}")
 }
 
-/// What the names of services' offices start with.
+/// The name prefix of services' leader locks.
 pub const OFFICES: &str = "synod/office/";
 
-/// The lock that the active instance of a service holds.
+/// Returns the name of the leader lock that a service's active instance holds.
 pub fn office(service: &str) -> String {
     format!("{OFFICES}{service}")
 }
 
-/// What the keys of operators' wishes start with.
+/// The key prefix of handover requests.
 pub(crate) const HANDOVERS: &str = "synod/handover/";
 
-/// The key by which an operator asks the active instance to step down; its value
-/// is the instance that shall follow, or nothing.
+/// Returns the key with which an operator asks the active instance to step down. Its value names
+/// the successor, or is empty.
 pub fn handover_key(service: &str) -> String {
     format!("{HANDOVERS}{service}")
 }
 
-/// What the keys of instances' reports start with.
+/// The key prefix of instances' health reports.
 pub(crate) const REPORTS: &str = "synod/report/";
 
-/// The key where an instance reports itself (check kind `ttl`): a [`Report`].
+/// Returns the key where an instance with a `ttl` check writes its [`Report`].
 pub fn report_key(service: &str, instance: &str) -> String {
     format!("{REPORTS}{service}/{instance}")
 }
 
-/// What the keys start with by which the leader says of instances that their agents have
-/// fallen silent, as far as their rhythm tells. Each is bound to its instance's session.
+/// The key prefix of the leader's marks on instances whose agents miss heartbeats. Each mark is
+/// attached to its instance's session.
 pub const SILENCES: &str = "synod/silence/";
 
-/// The key of such a mark; its value tells why.
+/// Returns the key of an instance's silence mark, whose value gives the reason.
 pub fn silence_key(service: &str, instance: &str) -> String {
     format!("{SILENCES}{service}/{instance}")
 }
 
-/// What an instance says of its own health.
+/// An instance's self-reported health.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Report {
-    /// It is well.
+    /// Whether the instance is healthy.
     pub healthy: bool,
-    /// What is wrong, for people to read.
+    /// A human-readable description of the problem.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub why: String,
 }
 
 impl Report {
-    /// What stands in the key.
+    /// Encodes the report as JSON.
     pub fn encode(&self) -> Bytes {
-        // Plain fields: it cannot fail.
+        // Serializing plain fields cannot fail.
         serde_json::to_vec(self).unwrap_or_default().into()
     }
 
-    /// Reads a value; `None` if it is no report.
+    /// Decodes a report, or returns `None` if the value is invalid.
     pub fn decode(value: &[u8]) -> Option<Report> {
         serde_json::from_slice(value).ok()
     }
 }
 
-/// Which instances of a service are active.
+/// The policy that selects a service's active instances.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum ServiceMode {
     /// Exactly one of the healthy ones.
@@ -97,96 +96,97 @@ impl fmt::Display for ServiceMode {
     }
 }
 
-/// What the cell knows of an instance.
+/// The stored record of a service instance.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct InstanceRecord {
-    /// Where clients find it.
+    /// The address for clients.
     #[serde(default)]
     pub address: String,
-    /// Which instances of its service are active.
+    /// The service's mode.
     pub mode: ServiceMode,
-    /// Whether its checks pass; `None`: not known yet.
+    /// Whether the health checks pass, or `None` if not yet known.
     pub healthy: Option<bool>,
-    /// What the last check said that failed; of a healthy one, [`WARNING`] and what a check warns of.
+    /// The message of the last failed check. For a healthy instance, [`WARNING`] followed by a
+    /// check's warning.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub why: String,
-    /// Whether it is active.
+    /// Whether the instance is active.
     pub active: bool,
-    /// The fencing token by which it is; 0 in mode `active/active`.
+    /// The active instance's fencing token, or 0 in `active/active` mode.
     #[serde(default)]
     pub token: i64,
-    /// Since when this is so: Unix time, ms.
+    /// The time of the last state change, in Unix milliseconds.
     pub since_ms: u64,
-    /// Its share of the requests beside the others'; `None`: 1; 0: it gets nothing new.
+    /// The load-balancing weight, 1 by default. With 0, the instance gets no new requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<u32>,
-    /// Its release, so that one that fails can be told from the others; empty: not said.
+    /// The release version, used to single out a failing release. May be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub version: String,
-    /// What it says of itself, for programs that choose instances by it.
+    /// Tags by which clients can select instances.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<String>,
-    /// Services that it cannot do without.
+    /// The services that this instance depends on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub needs: Vec<String>,
 }
 
-/// What stands before a warning where an instance says why it is not well.
+/// The prefix that marks a health message as a warning.
 pub const WARNING: &str = "warning: ";
 
 impl InstanceRecord {
-    /// What a check warns of that passes.
+    /// Returns the warning of a passing check, if any.
     pub fn warning(&self) -> Option<&str> {
         self.why.strip_prefix(WARNING).filter(|_| self.healthy == Some(true))
     }
 
-    /// What stands in the key.
+    /// Encodes the record as JSON.
     pub fn encode(&self) -> Bytes {
-        // Plain fields: it cannot fail.
+        // Serializing plain fields cannot fail.
         serde_json::to_vec(self).unwrap_or_default().into()
     }
 
-    /// Reads a value; `None` if it is no record.
+    /// Decodes a record, or returns `None` if the value is invalid.
     pub fn decode(value: &[u8]) -> Option<InstanceRecord> {
         serde_json::from_slice(value).ok()
     }
 }
 
-/// Health with hysteresis: a state that lasts is believed, a single check is not.
+/// A health status with hysteresis: it changes only after enough consecutive check results.
 #[derive(Clone, Debug)]
 pub struct Health {
-    /// Checks in a row that must pass before an instance is healthy.
+    /// Consecutive passes needed to become healthy.
     rise: u32,
-    /// Checks in a row that must fail before it is not.
+    /// Consecutive failures needed to become unhealthy.
     fall: u32,
     healthy: Option<bool>,
-    /// The last result, and how often it came in a row.
+    /// The last result and its streak length.
     run: (bool, u32),
 }
 
 impl Health {
-    /// Nothing is known yet; `rise` and `fall` are at least 1.
+    /// Creates an unknown status. `rise` and `fall` are raised to at least 1.
     pub fn new(rise: u32, fall: u32) -> Health {
         Health { rise: rise.max(1), fall: fall.max(1), healthy: None, run: (true, 0) }
     }
 
-    /// What is believed.
+    /// Returns the current status, or `None` if it is not yet known.
     pub fn healthy(&self) -> Option<bool> {
         self.healthy
     }
 
-    /// Whether it is believed to be healthy, though the last check failed.
+    /// Returns whether the status is healthy although the last check failed.
     pub fn is_in_doubt(&self) -> bool {
         self.healthy == Some(true) && !self.run.0
     }
 
-    /// It fails, for sure: no further checks are needed. Whether that is news.
+    /// Marks the instance unhealthy immediately. Returns whether the status changed.
     pub fn fails(&mut self) -> bool {
         self.run = (false, self.fall);
         self.healthy.replace(false) != Some(false)
     }
 
-    /// A check ended. What is believed from now on, if that changed.
+    /// Records a check result. Returns the new status if it changed.
     pub fn checked(&mut self, passed: bool) -> Option<bool> {
         self.run = if self.run.0 == passed { (passed, self.run.1 + 1) } else { (passed, 1) };
         let enough = if passed { self.rise } else { self.fall };
@@ -198,59 +198,59 @@ impl Health {
     }
 }
 
-/// What an instance does about its role.
+/// The action that an instance should take.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Duty {
-    /// Wait: it is not healthy, or it has just stepped down.
+    /// Stay idle, because the instance is unhealthy or has just stepped down.
     Rest,
-    /// Contend for the office.
+    /// Contend for the leader lock.
     Contend,
     /// Be active.
     Serve,
 }
 
-/// Decides what an instance does. Pure: times are milliseconds of one clock.
+/// The pure state machine that decides an instance's [`Duty`]. Times are milliseconds of one clock.
 #[derive(Clone, Debug)]
 pub struct Role {
     mode: ServiceMode,
     healthy: bool,
     holds: bool,
-    /// It is not active, and leaves the office to others, until then.
+    /// The time until which the instance stays idle so that another can lead.
     rests_until_ms: u64,
 }
 
 impl Role {
-    /// An instance of which nothing is known yet.
+    /// Creates the role of an instance whose health is not yet known.
     pub fn new(mode: ServiceMode) -> Role {
         Role { mode, healthy: false, holds: false, rests_until_ms: 0 }
     }
 
-    /// Its checks pass, or not.
+    /// Sets whether the health checks pass.
     pub fn is_healthy(&mut self, healthy: bool) {
         self.healthy = healthy;
     }
 
-    /// It holds the office, or not any more.
+    /// Sets whether the instance holds the leader lock.
     pub fn holds(&mut self, holds: bool) {
         self.holds = holds;
     }
 
-    /// It shall not be active, and leave the office to others, for a while.
+    /// Keeps the instance idle until `until_ms`, so that another can lead.
     pub fn steps_aside(&mut self, until_ms: u64) {
         self.rests_until_ms = self.rests_until_ms.max(until_ms);
     }
 
-    /// Another has followed: it need not leave the office to others any longer.
+    /// Ends the idle period, once a successor has taken over.
     pub fn returns(&mut self) {
         self.rests_until_ms = 0;
     }
 
-    /// Until when it leaves the office to others.
+    /// Returns the end of the idle period.
     pub fn rests_until_ms(&self) -> u64 {
         self.rests_until_ms
     }
 
-    /// What it does now.
+    /// Returns the instance's current duty.
     pub fn duty(&self, now_ms: u64) -> Duty {
         match self.mode {
             _ if !self.healthy => Duty::Rest,

@@ -1,4 +1,4 @@
-//! The transactions that a lock is made of.
+//! The transactions that implement locks.
 
 use crate::claim::Claim;
 use crate::elect::candidate_key;
@@ -13,14 +13,14 @@ use synod_mvcc::{
     TxnRequest, TxnResult,
 };
 
-/// What the keys of the sessions' records start with.
+/// The key prefix of session records.
 pub const SESSIONS: &str = "synod/session/";
 
-/// What the keys of candidates' claims start with.
+/// The key prefix of candidates' claims.
 pub(crate) const CLAIMS: &str = "synod/claim/";
 
-/// What the keys of jobs start with. Only requests that say so by [`JOBS_HEADER`] write them:
-/// whoever writes a job runs a program, and pages in a browser cannot send that header.
+/// The key prefix of jobs. Writing a job runs a program, so writes require [`JOBS_HEADER`], which
+/// web pages cannot send.
 pub const JOBS: &str = "synod/job/";
 
 /// The prefix of the records that describe jobs; the name follows.
@@ -29,55 +29,55 @@ pub const JOB_RECORDS: &str = "synod/job/job/";
 /// The header (gRPC metadata) of requests that write the keys of jobs.
 pub const JOBS_HEADER: &str = "synod-jobs";
 
-/// The lock of the scheduler of jobs.
+/// The job scheduler's leader lock.
 pub const JOB_OFFICE: &str = "synod/job/office";
 
-/// What the keys start with by which sessions ask for resources of machines. They are bound to
-/// their sessions.
+/// The key prefix of sessions' requests for machine resources. Each key is attached to its session.
 pub const ASKS: &str = "synod/job/ask/";
 
-/// What the keys start with that say which of them have got some. The scheduler writes them, and
-/// deletes those whose ask is gone: what was held is free when the key is.
+/// The key prefix of resource grants. The scheduler writes them and deletes those whose request is
+/// gone, which frees the resources.
 pub const HELD: &str = "synod/job/held/";
 
-/// What stands behind [`ASKS`] and [`HELD`]: a session, and its number for what it asks for.
+/// Returns the key suffix under [`ASKS`] and [`HELD`]: the session and its request number.
 pub fn ask_id(session: i64, attempt: u64) -> String {
     format!("{session:x}/{attempt}")
 }
 
-/// The way back.
+/// Parses the output of [`ask_id`].
 pub fn read_ask_id(id: &str) -> Option<(i64, u64)> {
     let (session, attempt) = id.split_once('/')?;
     Some((i64::from_str_radix(session, 16).ok()?, attempt.parse().ok()?))
 }
 
-/// The key of a session's record.
+/// Returns the key of a session's record.
 pub fn session_key(session: i64) -> Bytes {
     format!("{SESSIONS}{session:x}").into()
 }
 
-/// Where a candidate's claim stands, since its key in the queue shows its value.
+/// Returns the key of a candidate's claim, which is separate because its queue key holds the
+/// proclaimed value.
 pub fn claim_key(name: &[u8], session: i64) -> Bytes {
     [format!("{CLAIMS}{session:x}/").as_bytes(), name].concat().into()
 }
 
-/// A place in a queue: one session, one lock.
+/// One session's entry in one lock's queue.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Place {
     /// The lock's name.
     pub name: Vec<u8>,
     /// The session's lease.
     pub session: i64,
-    /// Its guard's lease, or 0.
+    /// The guard's lease, or 0.
     pub guard: i64,
-    /// What the session claims.
+    /// The session's claim.
     pub claim: Claim,
-    /// In an election: what the key shows instead of the claim.
+    /// In an election, the value to store in the key instead of the claim.
     pub value: Option<Bytes>,
 }
 
 impl Place {
-    /// Its key.
+    /// Returns the entry's key.
     pub fn key(&self) -> Bytes {
         key_of(&self.name, self.session)
     }
@@ -86,7 +86,7 @@ impl Place {
         claim_key(&self.name, self.session)
     }
 
-    /// The puts of its keys, with the claim as given.
+    /// Returns the puts that write the entry's keys with this claim.
     fn puts(&self, claim: &Claim) -> Vec<Op> {
         let value = self.value.clone().unwrap_or_else(|| claim.encode());
         let mut puts = vec![put(self.key(), value, self.session)];
@@ -100,7 +100,7 @@ impl Place {
         puts
     }
 
-    /// The keys themselves.
+    /// Returns all keys of the entry.
     fn keys(&self) -> Vec<Bytes> {
         let guard = (self.guard != 0).then(|| key_of(&self.name, self.guard));
         let claim = self.value.is_some().then(|| self.claim_key());
@@ -108,8 +108,8 @@ impl Place {
     }
 }
 
-/// Enters the queue. Whether it was empty, so that the lock is held at once, is
-/// decided in the same step.
+/// Builds a transaction that enters the queue, and atomically grants the lock if the queue was
+/// empty.
 pub fn enter(place: &Place) -> TxnRequest {
     let key = place.key();
     let nobody = Compare {
@@ -133,18 +133,18 @@ pub fn enter(place: &Place) -> TxnRequest {
     }
 }
 
-/// What came of [`enter`].
+/// The result of [`enter`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Entered {
-    /// The queue was empty: it holds the lock.
+    /// The queue was empty, so the lock is held.
     Holds,
-    /// It is in the queue; [`crate::standing`] tells more.
+    /// The session is queued. See [`crate::standing`] for its status.
     Waits,
-    /// The session had a place already, which stays as it is; and what it claims.
+    /// The session already had this entry and claim, which are unchanged.
     Already(KeyValue, Claim),
 }
 
-/// Reads the result of [`enter`]; `None` if it is of something else.
+/// Parses the result of [`enter`]. Returns `None` if it has an unexpected shape.
 pub fn entered(result: TxnResult) -> Option<Entered> {
     let mut responses = result.responses.into_iter();
     match responses.next()? {
@@ -163,36 +163,37 @@ pub fn entered(result: TxnResult) -> Option<Entered> {
     }
 }
 
-/// Notes in the keys that the lock was granted: for people who look, and for the
-/// guard. It fails when the session has ended.
+/// Builds a transaction that records the grant in the keys, for display and for the guard. It fails
+/// if the session has ended.
 pub fn mark_held(place: &Place, token: i64, held_ms: u64) -> TxnRequest {
     let fence = fence_of(&place.key(), token, place.session);
     change_if(fence, place.puts(&place.claim.held(held_ms)))
 }
 
-/// Gives the lock back, or leaves the queue: only if it is still this place.
+/// Builds a transaction that releases the lock or leaves the queue, if the entry still has this
+/// token.
 pub fn leave(place: &Place, token: i64) -> TxnRequest {
     let deletes = place.keys().into_iter().map(|key| delete(one(key)));
     change_if(fence_of(&place.key(), token, place.session), deletes.collect())
 }
 
-/// A leader gives its office back, and is no candidate for it any more.
+/// Builds a transaction that releases leadership and ends the candidacy.
 pub fn resign(place: &Place, token: i64) -> TxnRequest {
     let mut txn = leave(place, token);
     txn.success.push(delete(one(candidate_key(&place.name, place.session))));
     txn
 }
 
-/// [`leave`] for a call that gives up, unless another call went on with the place
-/// since: then its key was written after `modified`.
+/// Like [`leave`], for a call that gives up. Does nothing if another call has resumed the entry by
+/// writing its key after `modified`.
 pub fn withdraw(place: &Place, token: i64, modified: i64) -> TxnRequest {
     let mut txn = leave(place, token);
     txn.compare.push(is(place.key(), CompareTarget::Mod(modified)));
     txn
 }
 
-/// Goes on with a place that the session has: from now on a call that had it
-/// before cannot give it up.
+/// Builds a transaction that takes over the session's existing entry, so that an earlier call can
+/// no longer withdraw it.
 pub fn resume(place: &Place, token: i64) -> TxnRequest {
     let put = PutRequest {
         key: place.key(),
@@ -203,7 +204,7 @@ pub fn resume(place: &Place, token: i64) -> TxnRequest {
     change_if(fence_of(&place.key(), token, place.session), vec![Op::Put(put)])
 }
 
-/// What must be true for a write that carries this sequencer.
+/// Returns the conditions for a write that carries this sequencer.
 pub fn fence(sequencer: &Sequencer) -> Vec<Compare> {
     if planted("lock: a write is not fenced") {
         return Vec::new();
@@ -219,7 +220,7 @@ fn fence_of(key: &Bytes, token: i64, session: i64) -> Vec<Compare> {
     ]
 }
 
-/// An operation that is done only while the sequencer is good.
+/// Builds a transaction that runs `op` only while the sequencer is valid.
 pub fn fenced(sequencer: &Sequencer, op: Op) -> TxnRequest {
     change_if(fence(sequencer), vec![op])
 }

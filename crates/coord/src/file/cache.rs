@@ -1,20 +1,20 @@
-//! A client's cache: what it may still rely on, and what it must give up.
+//! The client's file cache, which tracks valid entries and the registrations to release.
 //!
 //! **Invariants**
-//! - An entry is there only while the client has not begun to give its registration
-//!   up, and it is told only while the session is safe: then the servers have the
-//!   registration, and no writer has passed it.
-//! - An answer counts only if nothing was given up since it was asked for.
-//! - It holds at most what its [`CacheLimits`] say.
+//! - An entry exists only until the client begins to release its registration, and is served only
+//!   while the session is safe. The servers then still hold the registration, so no writer has
+//!   changed the object.
+//! - A response is cached only if the object was not invalidated since the request.
+//! - The cache stays within its [`CacheLimits`].
 
 use super::{Child, Node, Object, Registration};
 use std::collections::BTreeMap;
 use synod_base::planted;
 
-/// What is known of an object.
+/// The cached value of an object.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Cached {
-    /// The node, or that there is none.
+    /// The node, or `None` if it does not exist.
     Node(Option<Node>),
     /// The children, in the order of their names.
     Children(Vec<Child>),
@@ -29,12 +29,12 @@ impl Cached {
     }
 }
 
-/// How much a cache holds.
+/// A cache's size limits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CacheLimits {
-    /// Objects. Each costs the cluster a key.
+    /// Maximum number of objects. Each costs the cluster one key.
     pub entries_max: usize,
-    /// Bytes of contents and names.
+    /// Maximum bytes of contents and names.
     pub bytes_max: usize,
 }
 
@@ -44,35 +44,35 @@ impl Default for CacheLimits {
     }
 }
 
-/// What a cache has counted.
+/// A cache's counters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CacheStats {
-    /// Reads that were answered from it.
+    /// Reads served from the cache.
     pub hits: u64,
-    /// Those of them that were told of an absence.
+    /// Hits on a node that does not exist.
     pub negative_hits: u64,
-    /// Reads that were not.
+    /// Reads not served from the cache.
     pub misses: u64,
-    /// Objects that a writer wanted.
+    /// Objects invalidated by a writer.
     pub invalidations: u64,
-    /// Times that everything was given up, because the session was not safe.
+    /// Full flushes caused by an unsafe session.
     pub flushes: u64,
-    /// Objects that made room for others.
+    /// Objects evicted to stay within the limits.
     pub evictions: u64,
 }
 
 struct Entry {
     registered: i64,
     what: Cached,
-    /// When it was last read, by the cache's own count.
+    /// The logical time of the last read, for LRU eviction.
     used: u64,
 }
 
-/// A read that is on its way to a server.
+/// The ID of an in-flight read.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Fill(u64);
 
-/// See the file's header.
+/// A coherent LRU cache of nodes and directory listings.
 #[derive(Default)]
 pub struct Cache {
     limits: CacheLimits,
@@ -84,17 +84,17 @@ pub struct Cache {
 }
 
 impl Cache {
-    /// An empty cache.
+    /// Creates an empty cache.
     pub fn new(limits: CacheLimits) -> Cache {
         Cache { limits, ..Cache::default() }
     }
 
-    /// What it has counted.
+    /// Returns the counters.
     pub fn stats(&self) -> CacheStats {
         self.stats
     }
 
-    /// What is known of an object. `safe`: the session is, at this moment.
+    /// Looks up an object. `safe` says whether the session is currently safe.
     pub fn get(&mut self, object: &Object, safe: bool) -> Option<&Cached> {
         if !safe && !planted("file: a cache outlives its session") {
             self.flush();
@@ -110,7 +110,7 @@ impl Cache {
         Some(&entry.what)
     }
 
-    /// An object is about to be asked for.
+    /// Starts tracking a read. Call this before sending the request.
     pub fn fill(&mut self, object: Object) -> Fill {
         self.count += 1;
         let fill = Fill(self.count);
@@ -118,8 +118,8 @@ impl Cache {
         fill
     }
 
-    /// It was answered, with the revision of the registration if one was made. What
-    /// is to be given up.
+    /// Completes a read. `answer` holds the registration's revision and the value, if a
+    /// registration was made. Returns the registrations to release.
     pub fn filled(
         &mut self,
         fill: Fill,
@@ -145,7 +145,7 @@ impl Cache {
         self.make_room()
     }
 
-    /// A writer wants the object, for which this session was seen registered.
+    /// Invalidates an object for a waiting writer, and returns the registration to release.
     pub fn invalidated(&mut self, object: &Object, registered: i64) -> Registration {
         self.stats.invalidations += 1;
         if !planted("file: a cache keeps what it gives up") {
@@ -155,14 +155,14 @@ impl Cache {
         Registration { object: object.clone(), revision: registered }
     }
 
-    /// The client itself is about to change the object.
+    /// Drops an object that this client is about to change. Returns its registration, if any.
     pub fn forget(&mut self, object: &Object) -> Option<Registration> {
         self.filling.retain(|_, o| o != object);
         let revision = self.drop_entry(object)?.registered;
         Some(Registration { object: object.clone(), revision })
     }
 
-    /// The session is not safe: nothing here can be relied on, nor what is on its way.
+    /// Drops all entries and in-flight reads, because the session is not safe.
     pub fn flush(&mut self) {
         if !self.entries.is_empty() || !self.filling.is_empty() {
             self.stats.flushes += 1;

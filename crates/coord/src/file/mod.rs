@@ -1,25 +1,23 @@
-//! Small files (Burrows, OSDI'06, sections 2.3 to 2.7): a tree of nodes with contents,
-//! read whole and written whole, and caches of them that stay coherent.
+//! Small files (Burrows, OSDI'06, sections 2.3 to 2.7): a tree of nodes whose contents are read and
+//! written whole, with coherent client caches.
 //!
-//! **How it is laid out in the keyspace**, all of it below [`FILES`]
-//! - A node is one key under `node/`, with the depth of its path before the path:
-//!   so a node's children, and nothing else, stand side by side. An ephemeral node
-//!   is bound to its session's lease.
-//! - Who caches an [`Object`] (a node's contents or absence, or the names of its
-//!   children) has a *registration* under `cache/`, bound to its session, made in the
-//!   transaction that read it.
-//! - A writer that finds registrations sets a *mark* under `mark/`, bound to a lease
-//!   of its own: no new ones are made, and their owners give theirs up.
+//! **Keyspace layout**, all under [`FILES`]
+//! - A node is one key under `node/`. The path's depth precedes the path, so a node's children form
+//!   a contiguous range. An ephemeral node is attached to its session's lease.
+//! - A client that caches an [`Object`] (a node's contents or absence, or its children's names) has
+//!   a *registration* under `cache/`. The transaction that reads the object creates the
+//!   registration and attaches it to the session.
+//! - A writer that finds registrations sets a *mark* under `mark/`, attached to its own lease. The
+//!   mark blocks new registrations and asks clients to release existing ones.
 //!
 //! **Invariants**
-//! - A change of an object is a transaction that compares "nobody is registered": so
-//!   what somebody is registered for is what it was when it was read. Nothing else
-//!   rests on marks, clocks or events than how long a writer waits.
-//! - A client reads from its [`Cache`] only while its session is safe and it has not
-//!   begun to give its registration up (leases: Gray and Cheriton, SOSP'89).
-//! - What ends with a session is never cached, since its end asks nobody.
-//! - The contents' generation is the key's modification revision: it only grows, over
-//!   deletions too.
+//! - A transaction changes an object only if it has no registrations, so a registered object is
+//!   unchanged since it was read. Marks, clocks and events affect only how long a writer waits.
+//! - A client reads from its [`Cache`] only while its session is safe and it has not begun to
+//!   release the registration (leases: Gray and Cheriton, SOSP'89).
+//! - Ephemeral nodes are never cached, because session expiry does not wait for caches.
+//! - The content generation is the key's modification revision, so it increases even across
+//!   deletions.
 
 mod cache;
 mod node;
@@ -38,7 +36,7 @@ pub use steps::{
 };
 pub use writer::{Need, Writer};
 
-/// What all keys of files start with. Nothing else writes there.
+/// The prefix of all file keys. Nothing else writes there.
 pub const FILES: &str = "synod/file/";
 
 /// The gRPC metadata that marks the file of a `Set` call as secret.

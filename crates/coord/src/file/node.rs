@@ -1,7 +1,7 @@
-//! What a node's key holds.
+//! The stored value of a node.
 //!
-//! **Format**: version byte, CRC-32C of what follows (little-endian), generation of
-//! the access list (varint), the contents.
+//! **Format**: version byte, CRC-32C of the rest (little-endian), ACL generation (varint),
+//! contents.
 
 use super::FilePath;
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use synod_base::codec::{Reader, put_varint};
 use synod_base::crc32c;
 use synod_mvcc::KeyValue;
 
-/// Largest contents of a node, bytes (Chubby's).
+/// Maximum size of a node's contents in bytes, as in Chubby.
 pub const CONTENTS_BYTES_MAX: usize = 256 << 10;
 
 const VERSION: u8 = 1;
@@ -19,28 +19,27 @@ const HEADER: usize = 5;
 /// A node as it was read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Node {
-    /// Its contents.
+    /// The contents.
     pub contents: Bytes,
-    /// When it was created: a revision. A node that was deleted and made again under
-    /// the same path is another instance.
+    /// The create revision. A node that is deleted and recreated at the same path is a new
+    /// instance.
     pub instance: i64,
-    /// When its contents were last written: a revision, greater than that of every
-    /// earlier write of any instance.
+    /// The revision of the last write, greater than that of every earlier write to any instance.
     pub generation: i64,
-    /// How often its contents were written since it was created.
+    /// The number of writes since creation.
     pub writes: i64,
-    /// How often its access list was changed: none can be set yet, so it is 0.
+    /// The number of ACL changes. Always 0, because ACLs cannot be set yet.
     pub acl_generation: u64,
-    /// CRC-32C of the contents; it was checked when they were read.
+    /// The CRC-32C of the contents, which were verified on read.
     pub checksum: u32,
-    /// The session that it ends with; 0: it stays.
+    /// The owning session of an ephemeral node, or 0.
     pub session: i64,
 }
 
-/// What stands in a node's key is not what was written there.
+/// An error for a node whose stored value is corrupt.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Damaged {
-    /// Whose.
+    /// The node's key.
     pub key: Bytes,
     what: &'static str,
 }
@@ -55,7 +54,7 @@ impl fmt::Display for Damaged {
 impl std::error::Error for Damaged {}
 
 impl Node {
-    /// What stands in the key of a node with these contents.
+    /// Encodes the stored value for these contents.
     pub fn encode(contents: &[u8]) -> Bytes {
         let mut out = Vec::with_capacity(HEADER + 1 + contents.len());
         out.push(VERSION);
@@ -67,7 +66,7 @@ impl Node {
         out.into()
     }
 
-    /// Reads a node's key, and checks that it is whole.
+    /// Decodes a node and verifies its checksum.
     pub fn decode(kv: &KeyValue) -> Result<Node, Damaged> {
         let bad = |what| Damaged { key: kv.key.clone(), what };
         let mut reader = Reader::new(kv.value.clone());
@@ -95,7 +94,7 @@ impl Node {
 /// A child in a listing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Child {
-    /// Its last name.
+    /// The last component of the child's path.
     pub name: String,
     /// See [`Node::instance`].
     pub instance: i64,
@@ -104,7 +103,7 @@ pub struct Child {
 }
 
 impl Child {
-    /// Reads a child off its key; `None` if that is no node's.
+    /// Parses a child from its pair. Returns `None` if the key is not a node's.
     pub fn of(kv: &KeyValue) -> Option<Child> {
         let name = FilePath::of_key(&kv.key)?.name().to_owned();
         Some(Child { name, instance: kv.create_revision, session: kv.lease })

@@ -1,4 +1,4 @@
-//! Paths of nodes, and the keys that stand for them.
+//! Node paths and their keys.
 
 use super::FILES;
 use crate::prefix_range;
@@ -7,17 +7,17 @@ use std::fmt;
 use std::str::FromStr;
 use synod_mvcc::KeyRange;
 
-/// Longest path, bytes.
+/// Maximum length of a path, in bytes.
 const PATH_BYTES_MAX: usize = 1_024;
-/// Most names in a path; two digits, so that keys sort by depth.
+/// Maximum components in a path. Keys encode the depth in two digits, so they sort by it.
 const DEPTH_MAX: usize = 64;
 
-/// The path of a node: names with `/` between them. The root's is empty; it has
-/// children and no contents.
+/// A node's path, with components separated by `/`. The root has an empty path, and has children
+/// but no contents.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct FilePath(String);
 
-/// A text is no path; the reason.
+/// An error in parsing a path, with the reason.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BadPath(&'static str);
 
@@ -65,17 +65,17 @@ impl FromStr for FilePath {
 }
 
 impl FilePath {
-    /// The path as text; the name of the node's lock too.
+    /// Returns the path as a string, which is also the name of the node's lock.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Whether it is the root.
+    /// Returns whether this is the root.
     pub fn is_root(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Above it; the root has nobody there.
+    /// Returns the parent's path, or `None` for the root.
     pub fn parent(&self) -> Option<FilePath> {
         if self.is_root() {
             return None;
@@ -84,7 +84,7 @@ impl FilePath {
         Some(FilePath(parent.into()))
     }
 
-    /// The last name.
+    /// Returns the last component.
     pub fn name(&self) -> &str {
         self.0.rsplit_once('/').map_or(&self.0, |(_, name)| name)
     }
@@ -93,19 +93,19 @@ impl FilePath {
         if self.is_root() { 0 } else { self.0.split('/').count() }
     }
 
-    /// The key of the node.
+    /// Returns the node's key.
     pub fn key(&self) -> Bytes {
         format!("{FILES}node/{:02}/{}", self.depth(), self.0).into()
     }
 
-    /// The keys of its children.
+    /// Returns the key range of the node's children.
     pub fn children(&self) -> KeyRange {
         let below = if self.is_root() { "" } else { "/" };
         let prefix = format!("{FILES}node/{:02}/{}{below}", self.depth() + 1, self.0);
         prefix_range(prefix.as_bytes())
     }
 
-    /// The path of a node's key; `None` if it is no such key.
+    /// Parses the path from a node's key. Returns `None` for other keys.
     pub fn of_key(key: &[u8]) -> Option<FilePath> {
         let rest = std::str::from_utf8(key).ok()?.strip_prefix(FILES)?.strip_prefix("node/")?;
         let path: FilePath = rest.split_once('/')?.1.parse().ok()?;
@@ -113,12 +113,12 @@ impl FilePath {
     }
 }
 
-/// What of a node is cached.
+/// The cached aspect of a node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Kind {
-    /// Its contents, or that there is no such node.
+    /// The node's contents or absence.
     Contents,
-    /// The names of its children.
+    /// The names of the node's children.
     Children,
 }
 
@@ -131,27 +131,27 @@ impl Kind {
     }
 }
 
-/// What is cached, and changes, as one.
+/// The unit of caching and invalidation.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Object {
-    /// What of the node.
+    /// The aspect of the node.
     pub kind: Kind,
-    /// Which node.
+    /// The node's path.
     pub path: FilePath,
 }
 
 impl Object {
-    /// A node's contents, or its absence.
+    /// Returns the object for a node's contents or absence.
     pub fn contents(path: FilePath) -> Object {
         Object { kind: Kind::Contents, path }
     }
 
-    /// The names of a node's children.
+    /// Returns the object for a node's list of children.
     pub fn children(path: FilePath) -> Object {
         Object { kind: Kind::Children, path }
     }
 
-    /// Where its keys stand in the keyspace: the pairs that it is made of.
+    /// Returns the key range that stores the object.
     pub fn range(&self) -> KeyRange {
         match self.kind {
             Kind::Contents => KeyRange { key: self.path.key(), end: Bytes::new() },
@@ -159,32 +159,33 @@ impl Object {
         }
     }
 
-    /// `of/KIND/PATH//`: no path has an empty name, so nothing else begins like it.
+    /// Returns `of/KIND/PATH//`. Paths have no empty components, so no other object shares this
+    /// prefix.
     fn prefix(&self, of: &str) -> String {
         format!("{FILES}{of}/{}/{}//", self.kind.word(), self.path)
     }
 
-    /// All registrations for it.
+    /// Returns the key range of the object's registrations.
     pub fn registrations(&self) -> KeyRange {
         prefix_range(self.prefix("cache").as_bytes())
     }
 
-    /// A session's registration for it.
+    /// Returns the key of a session's registration.
     pub fn registration(&self, session: i64) -> Bytes {
         format!("{}{session:x}", self.prefix("cache")).into()
     }
 
-    /// All marks on it.
+    /// Returns the key range of the object's marks.
     pub fn marks(&self) -> KeyRange {
         prefix_range(self.prefix("mark").as_bytes())
     }
 
-    /// A writer's mark on it, by the writer's lease.
+    /// Returns the key of the mark of the writer with this lease.
     pub fn mark(&self, lease: i64) -> Bytes {
         format!("{}{lease:x}", self.prefix("mark")).into()
     }
 
-    /// The object that a registration or a mark is for; `None` if it is neither.
+    /// Parses the object from the key of a registration or mark.
     pub(super) fn of_key(key: &[u8], of: &str) -> Option<Object> {
         let rest = std::str::from_utf8(key).ok()?.strip_prefix(FILES)?.strip_prefix(of)?;
         let (kind, rest) = rest.strip_prefix('/')?.split_once('/')?;

@@ -1,4 +1,4 @@
-//! The transactions that files are made of.
+//! The transactions that implement files.
 
 use super::{Cached, Child, Damaged, FILES, FilePath, Node, Object};
 use crate::prefix_range;
@@ -13,73 +13,73 @@ use synod_mvcc::{
     RangeRequest, RangeResult, TxnRequest, TxnResult,
 };
 
-/// Most children that a listing tells.
+/// Maximum number of children in a listing.
 pub const LIST_MAX: i64 = 10_000;
 
-/// What becomes of a node.
+/// A change to a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// It has these contents from now on.
+    /// Sets the contents.
     Set(Bytes),
-    /// It is no more.
+    /// Deletes the node.
     Delete,
 }
 
-/// What a writer expects of a node.
+/// The precondition of a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Expect {
-    /// Nothing: whatever is there is replaced.
+    /// No precondition.
     #[default]
     Anything,
-    /// That there is none.
+    /// The node must not exist.
     Absent,
-    /// That its contents are of this generation.
+    /// The contents must have this generation.
     Generation(i64),
 }
 
 /// A change of one node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Write {
-    /// Which; not the root.
+    /// The node's path, which must not be the root.
     pub path: FilePath,
-    /// What.
+    /// The change.
     pub change: Change,
-    /// If what.
+    /// The precondition.
     pub expect: Expect,
-    /// Makes an ephemeral node, which ends with this session; 0: one that stays. A
-    /// node that is there must be of the same session, if one is named.
+    /// The owning session for an ephemeral node, or 0 for a persistent one. If set, an existing
+    /// node must belong to the same session.
     pub session: i64,
-    /// Only while its holder holds its lock.
+    /// If set, the write succeeds only while this sequencer is valid.
     pub sequencer: Option<Sequencer>,
 }
 
-/// Why a change was not made; nothing was changed.
+/// The reason a write was rejected. A rejected write changes nothing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Refused {
     /// The sequencer is stale.
     Stale,
-    /// There is no node above it.
+    /// The parent does not exist.
     NoParent,
-    /// The node above it is ephemeral: it has no children.
+    /// The parent is ephemeral and cannot have children.
     EphemeralParent,
-    /// It has children.
+    /// The node has children.
     HasChildren,
     /// There is no such node.
     Missing,
-    /// There is one, by this generation.
+    /// The node already exists, with this generation.
     Exists(i64),
-    /// Its contents are of this generation.
+    /// The contents have this generation instead of the expected one.
     Generation(i64),
-    /// It ends with this session, not with that of the writer (0: it stays).
+    /// The node belongs to this other session, or is persistent (0).
     OtherSession(i64),
 }
 
-/// What came of an attempt.
+/// The outcome of a write attempt.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Settled {
     /// It is done.
     Done,
-    /// Whether the node is there was guessed wrong: try again with this.
+    /// Retry with this assumption about whether the node exists.
     Guess(bool),
     /// These objects are cached.
     Cached(Vec<Object>),
@@ -87,13 +87,13 @@ pub(super) enum Settled {
     Refused(Refused),
 }
 
-/// Whether a range has keys, and the first of them.
+/// Reads the first key of a range.
 fn first_of(range: KeyRange) -> Op {
     Op::Range(RangeRequest { range, limit: 1, keys_only: true, ..RangeRequest::default() })
 }
 
 impl Write {
-    /// What it changes, if the node is there or not.
+    /// Returns the objects that the write changes, given whether the node exists.
     fn objects(&self, there: bool) -> Vec<Object> {
         let mut objects = vec![Object::contents(self.path.clone())];
         let names_change = there == (self.change == Change::Delete);
@@ -103,12 +103,12 @@ impl Write {
         objects
     }
 
-    /// Whether the node must be there for the write to make sense.
+    /// Returns whether the write requires an existing node.
     pub(super) fn needs_node(&self) -> bool {
         self.change == Change::Delete || matches!(self.expect, Expect::Generation(_))
     }
 
-    /// The node above, unless that is the root, which is always there.
+    /// Returns the parent's key, or `None` if the parent is the root, which always exists.
     fn parent_key(&self) -> Option<Bytes> {
         self.path.parent().filter(|p| !p.is_root()).map(|p| p.key())
     }
@@ -148,8 +148,9 @@ impl Write {
         all
     }
 
-    /// Makes the change, as if the node is there or not, and takes the writer's marks
-    /// away; or tells what is in the way.
+    /// Builds the transaction that makes the change and removes the writer's marks, assuming that
+    /// the node's existence matches `there`. The failure branch reads what is needed to find the
+    /// cause.
     pub(super) fn attempt(&self, there: bool, marks: Vec<Bytes>) -> TxnRequest {
         let key = self.path.key();
         let change = match &self.change {
@@ -183,7 +184,7 @@ impl Write {
         }
     }
 
-    /// Reads what came of an attempt; `None` if it is of something else.
+    /// Interprets an attempt's result. Returns `None` if it has an unexpected shape.
     pub(super) fn settle(&self, there: bool, result: &TxnResult) -> Option<Settled> {
         if result.succeeded {
             return Some(Settled::Done);
@@ -247,14 +248,14 @@ fn first(result: &OpResult) -> Option<&KeyValue> {
     }
 }
 
-/// Reads an object.
+/// Builds the request that reads an object.
 pub fn look(object: &Object) -> RangeRequest {
     let keys_only = object.kind == super::Kind::Children;
     let limit = if keys_only { LIST_MAX } else { 1 };
     RangeRequest { range: object.range(), limit, keys_only, ..RangeRequest::default() }
 }
 
-/// What [`look`] found.
+/// Decodes the result of [`look`].
 pub fn looked(object: &Object, found: &RangeResult) -> Result<Cached, Damaged> {
     match object.kind {
         super::Kind::Contents => found.kvs.first().map(Node::decode).transpose().map(Cached::Node),
@@ -264,8 +265,8 @@ pub fn looked(object: &Object, found: &RangeResult) -> Result<Cached, Damaged> {
     }
 }
 
-/// Reads an object and registers the session for it: unless a writer waits, or part
-/// of it ends with a session.
+/// Builds a transaction that reads an object and registers the session for it. It skips the
+/// registration if a writer is waiting or the object includes an ephemeral node.
 pub fn register(object: &Object, session: i64) -> TxnRequest {
     let mut conditions = vec![nothing_in(object.marks())];
     if !planted("file: what ends with a session is cached") {
@@ -286,8 +287,8 @@ pub fn register(object: &Object, session: i64) -> TxnRequest {
     TxnRequest { compare: conditions, success: vec![put, read()], failure: vec![read()] }
 }
 
-/// What [`register`] read, and whether the session is registered since then; `None`
-/// if it is of something else.
+/// Parses the result of [`register`] into whether the session was registered and the data. Returns
+/// `None` if it has an unexpected shape.
 pub fn registered_keys(result: TxnResult) -> Option<(bool, RangeResult)> {
     match result.responses.into_iter().next_back()? {
         OpResult::Range(found) => Some((result.succeeded, found)),
@@ -295,16 +296,16 @@ pub fn registered_keys(result: TxnResult) -> Option<(bool, RangeResult)> {
     }
 }
 
-/// That a session is registered for an object.
+/// A session's cache registration for an object.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Registration {
-    /// What for.
+    /// The cached object.
     pub object: Object,
-    /// Since which revision. A later one under the same key is another.
+    /// The registration's revision, which distinguishes it from later ones under the same key.
     pub revision: i64,
 }
 
-/// Gives registrations up, unless they were renewed since.
+/// Builds a transaction that releases registrations, unless they have been renewed.
 pub fn release(session: i64, registrations: &[Registration]) -> TxnRequest {
     let one = |r: &Registration| {
         let key = r.object.registration(session);
@@ -320,24 +321,24 @@ pub fn release(session: i64, registrations: &[Registration]) -> TxnRequest {
     change_if(Vec::new(), success)
 }
 
-/// Sets a writer's marks.
+/// Builds a transaction that sets a writer's marks.
 pub(super) fn mark(objects: &[Object], lease: i64) -> TxnRequest {
     let put = |o: &Object| put(o.mark(lease), Bytes::new(), lease);
     let success = objects.iter().map(put).collect();
     change_if(Vec::new(), success)
 }
 
-/// All marks of all writers.
+/// Returns the key range of all marks.
 pub fn mark_range() -> KeyRange {
     prefix_range(format!("{FILES}mark/").as_bytes())
 }
 
-/// What a mark is on; `None` if the key is no mark's.
+/// Parses the object from a mark's key. Returns `None` for other keys.
 pub fn marked(key: &[u8]) -> Option<Object> {
     Object::of_key(key, "mark")
 }
 
-/// That there are no files at all: what a delete over their keys must show.
+/// Returns the condition that no files exist, which guards a raw delete of their keys.
 pub fn no_files() -> Compare {
     nothing_in(prefix_range(FILES.as_bytes()))
 }

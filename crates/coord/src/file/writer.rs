@@ -1,31 +1,30 @@
-//! One write from its first attempt to its end: what its server does next.
+//! The server-side state machine of one file write.
 //!
-//! **Invariant**: the change is made by one transaction that compares all that it
-//! rests on; whoever drives the writer may stop at any time, and then nothing was
-//! changed unless that transaction was on its way.
+//! **Invariant**: a single transaction checks every precondition and makes the change. The driver
+//! may stop at any time, and the file is unchanged unless that transaction was in flight.
 
 use super::steps::{Settled, mark};
 use super::{Expect, Object, Refused, Write};
 use bytes::Bytes;
 use synod_mvcc::{TxnRequest, TxnResult};
 
-/// What a writer needs.
+/// The driver's next action.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Need {
-    /// This transaction is to be run: [`Writer::ran`].
+    /// Run this transaction, then call [`Writer::ran`].
     Run(TxnRequest),
-    /// A lease for its marks, that outlives the wait: [`Writer::leased`].
+    /// Grant a lease for the marks that outlasts the wait, then call [`Writer::leased`].
     Lease,
-    /// Nobody is to be registered for these: [`Writer::quiet`] then.
+    /// Wait until these objects have no registrations, then call [`Writer::quiet`].
     Quiet(Vec<Object>),
-    /// Nothing: it is done, by this revision; whether it made or ended a node.
+    /// The write succeeded.
     Done {
-        /// The revision of the change: the contents' generation.
+        /// The revision of the change, which is the new content generation.
         revision: i64,
-        /// Whether there was no node before, or is none now.
+        /// Whether the node was created or deleted.
         names_changed: bool,
     },
-    /// Nothing: it was refused.
+    /// The write was rejected.
     Refused(Refused),
 }
 
@@ -37,19 +36,19 @@ enum State {
     Over(Need),
 }
 
-/// See the file's header.
+/// A file write in progress.
 pub struct Writer {
     write: Write,
-    /// Whether the node is there, as far as it is known.
+    /// Whether the node is believed to exist.
     there: bool,
-    /// The lease of its marks, or 0.
+    /// The lease of the writer's marks, or 0.
     lease: i64,
     marked: Vec<Object>,
     state: State,
 }
 
 impl Writer {
-    /// A write; `there`: whether the node seems to be.
+    /// Starts a write. `there` is a hint of whether the node exists.
     pub fn new(write: Write, there: bool) -> Writer {
         let there = match write.expect {
             Expect::Absent => false,
@@ -58,12 +57,12 @@ impl Writer {
         Writer { write, there, lease: 0, marked: Vec::new(), state: State::Attempt }
     }
 
-    /// The lease of its marks, if it has one: to be ended with the write.
+    /// Returns the lease of the marks, if any. Revoke it when the write ends.
     pub fn lease(&self) -> Option<i64> {
         (self.lease != 0).then_some(self.lease)
     }
 
-    /// What it needs to go on.
+    /// Returns the next action.
     pub fn need(&self) -> Need {
         match &self.state {
             State::Attempt => {
@@ -77,8 +76,8 @@ impl Writer {
         }
     }
 
-    /// Its transaction was run, and left the keyspace at this revision. `None`: what
-    /// it was answered is of something else.
+    /// Handles a transaction's result and the revision after it. Returns `None` if the result has
+    /// an unexpected shape.
     pub fn ran(&mut self, result: &TxnResult, revision: i64) -> Option<()> {
         match std::mem::replace(&mut self.state, State::Attempt) {
             State::Mark(objects) => {
@@ -113,7 +112,7 @@ impl Writer {
         };
     }
 
-    /// A lease was granted.
+    /// Handles a granted lease.
     pub fn leased(&mut self, lease: i64) {
         self.lease = lease;
         if let State::Lease(objects) = std::mem::replace(&mut self.state, State::Attempt) {
@@ -121,7 +120,7 @@ impl Writer {
         }
     }
 
-    /// Nobody seems to be registered any more.
+    /// Handles the apparent release of all registrations.
     pub fn quiet(&mut self) {
         if let State::Wait(_) = self.state {
             self.state = State::Attempt;
