@@ -1,8 +1,9 @@
-//! Numbers that a part of the process counts, and the text that shows them.
+//! Counters, gauges and histograms, and their Prometheus exposition.
 //!
-//! **Why a crate**: each part brings its own families, and the page of metrics knows none of them.
+//! **Why a crate**: each subsystem defines its own metric families, and the metrics endpoint
+//! depends on none of them.
 //!
-//! **Must not know**: who counts what.
+//! **Must not know**: which subsystem records which metric.
 
 mod page;
 
@@ -12,7 +13,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 use std::time::SystemTime;
 
-/// A number that only grows.
+/// A monotonic counter.
 #[derive(Default, Debug)]
 pub struct Counter(AtomicU64);
 
@@ -27,34 +28,34 @@ impl Counter {
         self.add(1);
     }
 
-    /// The count.
+    /// Returns the count.
     pub fn get(&self) -> u64 {
         self.0.load(Relaxed)
     }
 }
 
-/// A number that goes up and down.
+/// A value that can increase and decrease.
 #[derive(Default, Debug)]
 pub struct Gauge(AtomicI64);
 
 impl Gauge {
-    /// Sets it.
+    /// Sets the value.
     pub fn set(&self, v: i64) {
         self.0.store(v, Relaxed);
     }
 
-    /// Adds (or takes away).
+    /// Adds `n`, which may be negative.
     pub fn add(&self, n: i64) {
         self.0.fetch_add(n, Relaxed);
     }
 
-    /// One more, until what this gives is dropped.
+    /// Increments the gauge until the returned guard is dropped.
     pub fn hold(&self) -> Held<'_> {
         self.add(1);
         Held(self)
     }
 
-    /// Its value.
+    /// Returns the value.
     pub fn get(&self) -> i64 {
         self.0.load(Relaxed)
     }
@@ -69,32 +70,32 @@ impl Drop for Held<'_> {
     }
 }
 
-/// Seconds in buckets.
+/// A histogram of durations, exposed in seconds.
 #[derive(Debug)]
 pub struct Histogram {
     /// Upper bounds in microseconds, ascending.
     bounds_us: Vec<u64>,
     buckets: Vec<AtomicU64>,
     sum_us: AtomicU64,
-    /// One a bucket, if it is to have any.
+    /// One slot per bucket, or empty if exemplars are disabled.
     exemplars: Vec<Mutex<Option<Exemplar>>>,
 }
 
-/// One of the things that a bucket counts, and the label by which to find more about it.
+/// A sample observation in a bucket, with a label for looking up its details.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Exemplar {
     /// The label's name.
     pub label: &'static str,
-    /// Its value, which needs no escapes.
+    /// The label's value, which must not need escaping.
     pub id: String,
-    /// How long it took, microseconds.
+    /// The observed duration in microseconds.
     pub us: u64,
-    /// When it ended.
+    /// The time at which the operation ended.
     pub at: SystemTime,
 }
 
 impl Default for Histogram {
-    /// Prometheus's customary buckets for the time of requests.
+    /// Uses Prometheus's default buckets for request latency.
     fn default() -> Histogram {
         Histogram::with_bounds(&[
             5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
@@ -104,40 +105,40 @@ impl Default for Histogram {
 }
 
 impl Histogram {
-    /// Buckets with these upper bounds (microseconds); larger values count only
-    /// in the total.
+    /// Creates a histogram with these upper bounds in microseconds. Larger values go into the
+    /// `+Inf` bucket.
     pub fn with_bounds(bounds_us: &[u64]) -> Histogram {
         let buckets = (0..=bounds_us.len()).map(|_| AtomicU64::new(0)).collect();
         let sum_us = AtomicU64::new(0);
         Histogram { bounds_us: bounds_us.to_vec(), buckets, sum_us, exemplars: Vec::new() }
     }
 
-    /// The same with room for exemplars.
+    /// Enables exemplars.
     pub fn with_exemplars(mut self) -> Histogram {
         self.exemplars = (0..self.buckets.len()).map(|_| Mutex::default()).collect();
         self
     }
 
-    /// `count` buckets from `first_us` up, each twice the one before, as etcd's
-    /// disk histograms.
+    /// Creates `count` exponential buckets that double from `first_us`, like etcd's disk
+    /// histograms.
     pub fn doubling(first_us: u64, count: u32) -> Histogram {
         Histogram::with_bounds(&(0..count).map(|i| first_us << i).collect::<Vec<_>>())
     }
 
-    /// Counts one value.
+    /// Records a duration in microseconds.
     pub fn observe_us(&self, us: u64) {
         self.buckets[self.bucket_of(us)].fetch_add(1, Relaxed);
         self.sum_us.fetch_add(us, Relaxed);
     }
 
-    /// Shows one of the values counted, in its bucket instead of the one before.
+    /// Replaces the exemplar of the bucket that the value falls into.
     pub fn exemplify(&self, exemplar: Exemplar) {
         if let Some(slot) = self.exemplars.get(self.bucket_of(exemplar.us)) {
             *slot.lock().unwrap_or_else(|e| e.into_inner()) = Some(exemplar);
         }
     }
 
-    /// The exemplar of a bucket, by its number.
+    /// Returns the exemplar of the bucket at this index.
     pub(crate) fn exemplar(&self, number: usize) -> Option<Exemplar> {
         self.exemplars.get(number)?.lock().unwrap_or_else(|e| e.into_inner()).clone()
     }
@@ -146,8 +147,8 @@ impl Histogram {
         self.bounds_us.partition_point(|bound| *bound < us)
     }
 
-    /// (upper bound in seconds, cumulative count) of each bucket, then the
-    /// total count and the sum in seconds.
+    /// Returns each bucket's upper bound in seconds and cumulative count, then the total count and
+    /// the sum in seconds.
     pub fn read(&self) -> (Vec<(f64, u64)>, u64, f64) {
         let mut rows = Vec::new();
         let mut total = 0;

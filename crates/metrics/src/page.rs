@@ -1,11 +1,11 @@
-//! Families with their meaning, in Prometheus's text format 0.0.4 or as OpenMetrics 1.0.0, which has
+//! Renders metric families in Prometheus text format 0.0.4, or in OpenMetrics 1.0.0, which supports
 //! exemplars.
 
 use crate::Histogram;
 use std::fmt::{Display, Write};
 use std::time::UNIX_EPOCH;
 
-/// How a page is written.
+/// An exposition format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Format {
     /// Prometheus's text format 0.0.4.
@@ -14,36 +14,36 @@ pub enum Format {
     OpenMetrics,
 }
 
-/// A family of series.
+/// The description of a metric family.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Family {
-    /// Its name.
+    /// The metric name.
     pub name: &'static str,
     /// Prometheus's type: counter, gauge or histogram.
     pub kind: &'static str,
-    /// What it means.
+    /// The help text.
     pub help: &'static str,
 }
 
-/// A family that only grows.
+/// Describes a counter family.
 pub const fn counter(name: &'static str, help: &'static str) -> Family {
     Family { name, kind: "counter", help }
 }
 
-/// A family that goes up and down.
+/// Describes a gauge family.
 pub const fn gauge(name: &'static str, help: &'static str) -> Family {
     Family { name, kind: "gauge", help }
 }
 
-/// A family of buckets.
+/// Describes a histogram family.
 pub const fn histogram(name: &'static str, help: &'static str) -> Family {
     Family { name, kind: "histogram", help }
 }
 
-/// Writes what a part of the process shows of itself.
+/// A collector that writes one subsystem's metrics.
 pub type Source = Box<dyn Fn(&mut Page) + Send + Sync>;
 
-/// Writes families, each described before its rows.
+/// A metrics page under construction. Each family's metadata precedes its samples.
 pub struct Page {
     table: &'static [Family],
     format: Format,
@@ -51,18 +51,18 @@ pub struct Page {
 }
 
 impl Page {
-    /// An empty page.
+    /// Creates an empty page.
     pub fn new(format: Format) -> Page {
         Page { table: &[], format, text: String::with_capacity(16 << 10) }
     }
 
-    /// What was written, with the last line that its format wants.
+    /// Returns the page's text, with the terminator that its format requires.
     pub fn into_text(self) -> String {
         let end = if self.format == Format::OpenMetrics { "# EOF\n" } else { "" };
         self.text + end
     }
 
-    /// The families that follow are described in this table.
+    /// Sets the table that describes the families written next.
     pub fn describe(&mut self, table: &'static [Family]) {
         self.table = table;
     }
@@ -71,7 +71,7 @@ impl Page {
         let family = self.table.iter().find(|f| f.name == name);
         debug_assert!(family.is_some(), "{name} is not in the table of families");
         let Some(f) = family else { return };
-        // OpenMetrics names a family of counters without the suffix of its rows.
+        // OpenMetrics omits `_total` from the name of a counter family.
         let name = match self.format {
             Format::OpenMetrics if f.kind == "counter" => name.trim_end_matches("_total"),
             _ => name,
@@ -86,12 +86,13 @@ impl Page {
         };
     }
 
-    /// A family of one number without labels.
+    /// Writes a family with one unlabeled sample.
     pub fn number(&mut self, name: &str, value: impl Display) {
         self.rows(name, [("", value)]);
     }
 
-    /// A family with a number for each set of labels, which are as the format wants them.
+    /// Writes a family with one sample per label set. The labels must already be formatted and
+    /// escaped.
     pub fn rows<L: AsRef<str>, V: Display>(
         &mut self,
         name: &str,
@@ -101,7 +102,7 @@ impl Page {
         rows.into_iter().for_each(|(labels, value)| self.row(name, labels.as_ref(), value));
     }
 
-    /// A family with a histogram for each set of labels; OpenMetrics shows its exemplars too.
+    /// Writes a family with one histogram per label set. OpenMetrics output includes the exemplars.
     pub fn histograms<'a, L: AsRef<str>>(
         &mut self,
         name: &str,
