@@ -1,6 +1,6 @@
-//! Reads what is in a file of the Zstandard format.
+//! Streaming Zstandard decompression.
 //!
-//! **Why a crate**: input of MapReduce and layers of images come in it.
+//! **Why a crate**: both MapReduce input and container image layers use this format.
 
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 use ruzstd::decoding::{FrameDecoder, StreamingDecoder};
@@ -8,12 +8,12 @@ use std::cell::RefCell;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 use std::rc::Rc;
 
-/// Bytes that are read at once.
+/// The size of the read buffer, in bytes.
 const READ: usize = 256 << 10;
-/// What a frame may look back to, bytes: as much as `zstd -d` allows.
+/// Maximum window size in bytes, the same as the limit of `zstd -d`.
 const WINDOW_MAX: u64 = 128 << 20;
 
-/// What two can read, one after the other.
+/// A reader with shared ownership, so that several users can read from it in turn.
 struct Shared<R>(Rc<RefCell<R>>);
 
 impl<R: Read> Read for Shared<R> {
@@ -22,20 +22,20 @@ impl<R: Read> Read for Shared<R> {
     }
 }
 
-/// What is in a file of the Zstandard format: one frame after another.
+/// A reader that decompresses consecutive Zstandard frames.
 pub struct Frames<R: Read> {
     source: Rc<RefCell<BufReader<R>>>,
     frame: Option<StreamingDecoder<Shared<BufReader<R>>, FrameDecoder>>,
 }
 
 impl<R: Read> Frames<R> {
-    /// Of this source. Nothing is read yet.
+    /// Wraps a source without reading from it.
     pub fn new(source: R) -> Frames<R> {
         let source = Rc::new(RefCell::new(BufReader::with_capacity(READ, source)));
         Frames { source, frame: None }
     }
 
-    /// Goes on to the next frame with content; false: there is none.
+    /// Advances to the next data frame. Returns `false` at the end of the input.
     fn next(&mut self) -> io::Result<bool> {
         while !self.source.borrow_mut().fill_buf()?.is_empty() {
             let source = Shared(self.source.clone());
