@@ -1,6 +1,6 @@
-//! The MD5 function, of one sum or of eight beside one another.
+//! MD5, for a single stream or for eight streams in parallel with SIMD.
 //!
-//! A processor computes most of eight sums in the time of one: each step waits for the one before.
+//! Each MD5 step depends on the previous one, so eight digests take little longer than one.
 
 pub use fearless_simd::Level;
 use fearless_simd::{Simd, dispatch, prelude::*, u8x32, u32x8};
@@ -8,14 +8,14 @@ use std::hint::black_box;
 use std::num::Wrapping;
 use std::ops::{Add, BitAnd, BitOr, BitXor, Not, Sub};
 
-/// What MD5 takes at a time.
+/// The MD5 block size in bytes.
 pub const BLOCK: usize = 64;
-/// Sums that are computed beside one another.
+/// The number of digests computed in parallel.
 pub const LANES: usize = 8;
 const BEGIN: [Wrapping<u32>; 4] =
     [Wrapping(0x6745_2301), Wrapping(0xefcd_ab89), Wrapping(0x98ba_dcfe), Wrapping(0x1032_5476)];
 
-/// A number, or one of each lane.
+/// A 32-bit word, or a vector with one word per lane.
 trait Word:
     Copy
     + Add<Output = Self>
@@ -51,7 +51,7 @@ impl<S: Simd> Word for u32x8<S> {
     }
 }
 
-/// Each step's: the whole part of 2³² · |sin(step + 1)|.
+/// The constant of each step: the integer part of 2³² · |sin(step + 1)|.
 #[rustfmt::skip]
 const CONSTANTS: [[u32; 16]; 4] = [
     [
@@ -96,13 +96,15 @@ macro_rules! round {
     };
 }
 
-/// The constants have to come from memory: known numbers would be added last, where each step waits for them.
+/// Processes one block. The constants must be loaded from memory, because the compiler would add
+/// literals last, on each step's critical path.
 #[inline(always)]
 fn compress<W: Word>(sum: &mut [W; 4], m: [W; 16], constants: &[[u32; 16]; 4]) {
     let [mut a, mut b, mut c, mut d] = *sum;
     let mix = |sum: W, b: W, c: W, d: W| sum + (d ^ (b & (c ^ d)));
     round!(mix, [7, 12, 17, 22], |step: usize| m[step], constants[0], a b c d);
-    // Two sums instead of one value: what does not need the step before is added meanwhile.
+    // Split the function into two addends, so the part that does not depend on the previous step is
+    // computed in parallel.
     let mix = |sum: W, b: W, c: W, d: W| sum - d + (c | d) + (b & d);
     round!(mix, [5, 9, 14, 20], |step: usize| m[(5 * step + 1) % 16], constants[1], a b c d);
     let mix = |sum: W, b: W, c: W, d: W| sum + (b ^ (c ^ d));
@@ -112,11 +114,11 @@ fn compress<W: Word>(sum: &mut [W; 4], m: [W; 16], constants: &[[u32; 16]; 4]) {
     *sum = [sum[0] + a, sum[1] + b, sum[2] + c, sum[3] + d];
 }
 
-/// The sum of the data so far.
+/// An incremental MD5 hasher.
 #[derive(Clone, Copy)]
 pub struct Sum {
     state: [Wrapping<u32>; 4],
-    /// What makes no whole block yet begins it.
+    /// A buffer that starts with the bytes of the incomplete block.
     rest: [u8; BLOCK],
     bytes: u64,
 }
@@ -128,12 +130,12 @@ impl Default for Sum {
 }
 
 impl Sum {
-    /// Bytes that make no whole block yet.
+    /// Returns the number of buffered bytes that do not yet fill a block.
     pub fn odd(&self) -> usize {
         (self.bytes % BLOCK as u64) as usize
     }
 
-    /// Takes more of the data.
+    /// Hashes more data.
     pub fn add(&mut self, mut data: &[u8]) {
         let odd = self.odd();
         self.bytes += data.len() as u64;
@@ -151,10 +153,10 @@ impl Sum {
         self.rest[..rest.len()].copy_from_slice(rest);
     }
 
-    /// The sum of all that came.
+    /// Returns the digest.
     pub fn finish(mut self) -> [u8; 16] {
         let bits = (self.bytes * 8).to_le_bytes();
-        // A one, and zeros until eight bytes are left for the length.
+        // Pad with a one bit, then zeros until eight bytes remain for the length.
         let mut end = [0; BLOCK];
         end[0] = 0x80;
         let zeros = (2 * BLOCK - 9 - self.odd()) % BLOCK;
@@ -170,7 +172,7 @@ impl Sum {
     }
 }
 
-/// The MD5 sum of these data.
+/// Returns the MD5 digest of `data`.
 pub fn md5(data: &[u8]) -> [u8; 16] {
     let mut sum = Sum::default();
     sum.add(data);
@@ -189,19 +191,19 @@ fn add(state: &mut [Wrapping<u32>; 4], blocks: &[[u8; BLOCK]]) {
     }
 }
 
-/// Adds whole blocks to the sums of eight, as many to each; none of them has an odd rest.
+/// Hashes the same number of whole blocks into each of eight hashers. None may have buffered bytes.
 pub fn add_many(level: Level, sums: &mut [Sum; LANES], blocks: [&[[u8; BLOCK]]; LANES]) {
     dispatch!(level, simd => lanes(simd, sums, blocks));
 }
 
-/// Eight words of each lane's block, from a byte on, ordered by word.
+/// Loads eight words from byte offset `from` of each lane's block, and transposes them.
 #[inline(always)]
 fn columns<S: Simd>(simd: S, blocks: [&[u8; BLOCK]; LANES], from: usize) -> [u32x8<S>; LANES] {
     let mut rows = [u32x8::splat(simd, 0); LANES];
     for (row, block) in rows.iter_mut().zip(blocks) {
         *row = u32x8::from_bytes(u8x32::from_slice(simd, &block[from..from + 32]));
     }
-    // Shuffled three times like cards, rows are columns.
+    // Three perfect shuffles transpose an 8×8 matrix.
     for _ in 0..3 {
         let cards = rows;
         for at in 0..4 {
