@@ -1,4 +1,4 @@
-//! Servers that prove nothing.
+//! Skips server certificate verification.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
@@ -6,7 +6,8 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, Error, SignatureScheme};
 use std::sync::Arc;
 
-/// Takes whoever answers for the one that was asked. Nobody else can listen, but that is all.
+/// A verifier that accepts any server certificate. The connection is encrypted, but the server is
+/// not authenticated.
 #[derive(Debug)]
 pub struct AnyServer(pub Arc<CryptoProvider>);
 

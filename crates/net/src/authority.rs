@@ -1,4 +1,5 @@
-//! A cluster's own authority, whose certificate and key are one file on each of its nodes.
+//! The cluster's built-in certificate authority (CA). Every node has its certificate and key in one
+//! file.
 
 use crate::caller::CallerTls;
 use rcgen::{
@@ -12,23 +13,24 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-/// The name in the certificates of members: no user has it, and only who shows it speaks as one.
+/// The common name in member certificates. No user has this name, and only its bearers act as
+/// members.
 pub const MEMBER: &str = "synod member";
 const NAME: &str = "synod cluster";
-/// The name of whoever signs for himself.
+/// The common name in self-signed certificates.
 const ALONE: &str = "synod node";
 const DAY: Duration = Duration::from_secs(24 * 3_600);
-/// How long an authority is good.
+/// The lifetime of the CA certificate.
 const LIFE: Duration = Duration::from_secs(3_650 * 24 * 3_600);
-/// Clocks differ.
+/// The backdating of a certificate's validity, to tolerate clock skew.
 const EARLIER: Duration = Duration::from_secs(3_600);
-/// A program that asks makes another certificate each time.
+/// The lifetime of a client program's certificate, which is reissued on each run.
 const CALL: Duration = DAY;
 
-/// See the file's header.
+/// The cluster's certificate authority.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
-    /// Its certificate, as PEM.
+    /// The CA certificate, as PEM.
     text: String,
 }
 
@@ -38,11 +40,11 @@ impl fmt::Debug for Authority {
     }
 }
 
-/// A certificate and the key to it, as PEM.
+/// A certificate and its private key, as PEM.
 pub struct Pair {
     /// The certificate.
     pub cert: String,
-    /// The key to it, for nobody else to read.
+    /// The private key, which must be kept secret.
     pub key: String,
 }
 
@@ -60,7 +62,7 @@ fn params(name: &str, hosts: Vec<String>, life: Duration) -> Result<CertificateP
     Ok(params)
 }
 
-/// A certificate for these hosts that nobody else has signed, for servers and clients.
+/// Creates a self-signed server and client certificate for these hosts.
 pub fn self_signed(hosts: Vec<String>, life: Duration) -> Result<Pair, String> {
     let mut params = params(ALONE, hosts, life)?;
     params.extended_key_usages =
@@ -78,14 +80,14 @@ fn params_of_authority() -> Result<CertificateParams, String> {
 }
 
 impl Authority {
-    /// What stands in the file of a new one.
+    /// Generates a new CA and returns the contents of its cluster file.
     pub fn make() -> Result<String, String> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let own = params_of_authority()?.self_signed(&key).map_err(failed)?;
         Ok(format!("{}{}", own.pem(), key.serialize_pem()))
     }
 
-    /// Reads that file. `Err` says what is wrong with it.
+    /// Loads the CA from a cluster file. The error describes what is wrong with the file.
     pub fn open(path: &Path) -> Result<Authority, String> {
         let at = path.display();
         let read = || Ok((std::fs::metadata(path)?.permissions().mode(), std::fs::read(path)?));
@@ -97,7 +99,7 @@ impl Authority {
             return Err(format!("everybody on this machine can read {at}: chmod 600 {at}"));
         }
         let not_one = |e: &dyn fmt::Display| format!("{at} is no cluster file: {e}");
-        // The certificates only, each from its first line to its last.
+        // Keep only the certificate blocks.
         let text = String::from_utf8_lossy(&pem);
         let text: String = text
             .split_inclusive("-----END CERTIFICATE-----")
@@ -113,13 +115,13 @@ impl Authority {
         Ok(Authority { issuer: Issuer::new(params_of_authority()?, key), text })
     }
 
-    /// Its certificate, as PEM.
+    /// Returns the CA certificate, as PEM.
     pub fn pem(&self) -> String {
         self.text.clone()
     }
 
-    /// A certificate for a user or a member that is good for so long; with hosts also for a server
-    /// there.
+    /// Issues a client certificate for a user or member, valid for `life`. With `hosts`, it is also
+    /// a server certificate for them.
     pub fn certify(&self, name: &str, hosts: Vec<String>, life: Duration) -> Result<Pair, String> {
         let serves = !hosts.is_empty();
         let mut params = params(name, hosts, life)?;
@@ -135,7 +137,8 @@ impl Authority {
         Ok(Pair { cert: cert.pem(), key: key.serialize_pem() })
     }
 
-    /// For a program that asks as this user, by the authority in this file.
+    /// Returns a client configuration that authenticates as `user`, with certificates issued by the
+    /// CA in `file`.
     pub fn caller(file: &Path, user: &str) -> Result<CallerTls, String> {
         let (file, user) = (file.to_owned(), user.to_owned());
         CallerTls::by(vec![file.clone()], move || {

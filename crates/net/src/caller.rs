@@ -1,4 +1,4 @@
-//! Certificates of a program that only calls: it may have none of its own.
+//! TLS for client programs, with an optional client certificate.
 
 use crate::stream::Stream;
 use crate::tls::{certificates, shake};
@@ -11,12 +11,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 use tokio::net::TcpStream;
 
-/// The configuration is rebuilt after so long even if no file has changed: certificates expire.
+/// The configuration is rebuilt at this age even if no file has changed, because certificates
+/// expire.
 const MADE_ANEW: Duration = Duration::from_secs(60);
 
 type Make = dyn Fn() -> Result<ClientConfig, String> + Send + Sync;
 
-/// Whom a caller believes, and what it shows. Cheap to clone.
+/// A client's trusted CAs and its own certificate. Cheap to clone.
 #[derive(Clone)]
 pub struct CallerTls {
     make: Arc<Make>,
@@ -49,8 +50,8 @@ impl fmt::Debug for CallerTls {
 }
 
 impl CallerTls {
-    /// Believes servers whose certificates the authority in `ca` has signed; `own` are the
-    /// certificate to show and the key to it. All in PEM. `Err` says which file is wrong, and how.
+    /// Trusts servers signed by the CA in `ca`. `own` is the client certificate and its key. All
+    /// files are PEM. The error names the faulty file and the problem.
     pub fn open(ca: &Path, own: Option<(&Path, &Path)>) -> Result<CallerTls, String> {
         let (ca, own) = (ca.to_owned(), own.map(|(cert, key)| (cert.to_owned(), key.to_owned())));
         let mut files = vec![ca.clone()];
@@ -69,7 +70,7 @@ impl CallerTls {
         })
     }
 
-    /// Makes it by this, now and whenever one of the files has changed.
+    /// Builds the configuration with `make`, now and whenever one of the files changes.
     pub(crate) fn by(
         files: Vec<PathBuf>,
         make: impl Fn() -> Result<ClientConfig, String> + Send + Sync + 'static,
@@ -80,14 +81,14 @@ impl CallerTls {
         Ok(CallerTls { make: Arc::new(make), files, made })
     }
 
-    /// As it is to be now. What cannot be made anew stays as it was.
+    /// Returns the current configuration, keeping the previous one if a rebuild fails.
     ///
-    /// The files are looked at before each handshake, because with TLS 1.3 a client learns that
-    /// its certificate is refused only after its side of the handshake has succeeded.
+    /// The files are checked before each handshake, because a TLS 1.3 client learns that its
+    /// certificate was rejected only after its side of the handshake has succeeded.
     fn config(&self) -> Arc<ClientConfig> {
         let mut made = self.made.lock().unwrap_or_else(PoisonError::into_inner);
         let versions = versions(&self.files);
-        // A clock that was set back says nothing of its age.
+        // If the clock was set back, the age is unknown, so rebuild.
         if made.versions == versions && made.at.elapsed().is_ok_and(|age| age < MADE_ANEW) {
             return made.config.clone();
         }
@@ -99,7 +100,7 @@ impl CallerTls {
         made.config.clone()
     }
 
-    /// Shakes hands with the host that was dialled, to speak this protocol (`h2`, `http/1.1`).
+    /// Performs the client handshake with `host`, offering this ALPN protocol (`h2`, `http/1.1`).
     pub async fn connect(
         &self,
         host: &str,
@@ -109,14 +110,14 @@ impl CallerTls {
         let mut config = (*self.config()).clone();
         config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
         shake(Arc::new(config), host, stream).await.map_err(|e| {
-            // A file system with coarse times can hide a change.
+            // Force a reload, because coarse file timestamps can hide a change.
             self.made.lock().unwrap_or_else(PoisonError::into_inner).versions.clear();
             in_words(&e)
         })
     }
 }
 
-/// Of what stands in such files.
+/// Builds a client configuration from PEM data.
 pub(crate) fn config(ca: &[u8], own: Option<(&[u8], &[u8])>) -> Result<ClientConfig, String> {
     let provider = Arc::new(crate::provider::provider());
     let servers = crate::verify::servers(&certificates(ca)?, &provider)?;
@@ -135,7 +136,7 @@ pub(crate) fn config(ca: &[u8], own: Option<(&[u8], &[u8])>) -> Result<ClientCon
     })
 }
 
-/// Why nobody was reached, for who reads it in the answer to his command.
+/// Rewrites a handshake error as a message for the command-line user.
 fn in_words(e: &io::Error) -> io::Error {
     use CertificateError as Bad;
     let why = match e.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>()) {

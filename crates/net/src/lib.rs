@@ -1,14 +1,13 @@
-//! TLS for connections of clients and peers: certificates from files, read again when they
-//! change, and a stream that is plain or encrypted.
+//! TLS for client and peer connections: certificates that reload when their files change, and a
+//! stream that is plaintext or encrypted.
 //!
 //! **Invariants**
-//! - A pair of files that does not fit is never taken: the one before stays.
+//! - A mismatched certificate and key are never loaded. The previous pair stays in use.
 //! - A handshake ends within [`HANDSHAKE_WITHIN`].
-//! - No session is resumed: each connection proves anew who it is.
-//! - Who is let in is checked in one place for all listeners: the authority, the revocation list
-//!   and the allowed names.
+//! - Session resumption is disabled, so every connection authenticates from scratch.
+//! - All listeners share one admission check: the CA, the revocation list and the allowed names.
 //!
-//! **Must not know**: what is said on a connection.
+//! **Must not know**: the application protocol.
 
 mod anybody;
 mod authority;

@@ -1,4 +1,4 @@
-//! What a listener, or a member, wants of TLS.
+//! TLS options for listeners and peer connections.
 
 use crate::provider::provider;
 use rustls::crypto::CryptoProvider;
@@ -7,49 +7,49 @@ use rustls::{SupportedCipherSuite, SupportedProtocolVersion};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Which files, and who is let in by them. All in PEM.
+/// The certificate files (PEM) and the admission rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsOptions {
-    /// What this side shows, the authority's own behind it if need be.
+    /// This side's certificate, optionally followed by its CA chain.
     pub cert: PathBuf,
-    /// The key to it.
+    /// The certificate's private key.
     pub key: PathBuf,
-    /// What it shows when it dials, and the key to that; `None`: the same.
+    /// The certificate and key for outgoing connections. Defaults to `cert` and `key`.
     pub dialling: Option<(PathBuf, PathBuf)>,
-    /// Whose certificates are believed; empty: nobody's, and none is asked for.
+    /// The trusted CAs. If empty, no certificate is trusted or requested.
     pub ca: PathBuf,
-    /// Certificates that are believed no more: a revocation list, in DER too; empty: none.
+    /// The certificate revocation list, in PEM or DER, or empty for none.
     pub crl: PathBuf,
-    /// Only certificates with one of these common names; empty: all.
+    /// The allowed common names. Empty allows all.
     pub names: Vec<String>,
-    /// Only certificates for one of these hosts; empty: all.
+    /// The allowed host names, of which a certificate must match one. Empty allows all.
     pub hosts: Vec<String>,
-    /// Protocols that are spoken above, best first.
+    /// The ALPN protocols, in order of preference.
     pub protocols: Vec<&'static str>,
-    /// With which ciphers and versions.
+    /// The cipher suites and protocol versions.
     pub strength: Strength,
-    /// The common name in a certificate is no user's.
+    /// Whether to ignore the common name instead of treating it as a user name.
     pub nameless: bool,
-    /// Who shows no certificate is served, too; his password must tell who he is.
+    /// Whether to accept clients without a certificate, which then authenticate by password.
     pub optional: bool,
-    /// Whoever answers a member is taken for the one that he asked.
+    /// Whether to skip server verification on outgoing connections.
     pub unproven: bool,
-    /// Whoever does not speak TLS is served, too.
+    /// Whether to also accept plaintext connections.
     pub allow_plain: bool,
 }
 
-/// Ciphers and versions, by the names that Go's programs have for them.
+/// Cipher suites and protocol versions, named as in Go programs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Strength {
-    /// Those of TLS 1.2 (TLS 1.3 has its own); empty: all that are known.
+    /// The TLS 1.2 cipher suites (TLS 1.3 has its own). Empty selects all supported suites.
     pub ciphers: Vec<String>,
-    /// The least version, `TLS1.2` or `TLS1.3`; empty: 1.2.
+    /// The minimum version, `TLS1.2` or `TLS1.3`. Defaults to 1.2 if empty.
     pub min: String,
-    /// The greatest; empty: 1.3.
+    /// The maximum version. Defaults to 1.3 if empty.
     pub max: String,
 }
 
-/// What goes into the configuration of either side.
+/// The resolved settings, shared by the client and server configurations.
 pub(crate) struct Chosen {
     pub provider: Arc<CryptoProvider>,
     pub versions: Vec<&'static SupportedProtocolVersion>,
@@ -60,7 +60,7 @@ fn is_of_13(suite: &SupportedCipherSuite) -> bool {
 }
 
 impl Strength {
-    /// `Err` says which setting is wrong, and what it may be.
+    /// Resolves the settings. The error names the invalid setting and its allowed values.
     pub(crate) fn choose(&self) -> Result<Chosen, String> {
         let level = |what: &str, text: &str, default: u8| match text {
             "" => Ok(default),

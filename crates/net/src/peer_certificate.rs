@@ -1,5 +1,5 @@
-//! What the other side has shown, and whether it is let in by that. The authority was checked
-//! in the handshake; here is what etcd's flags ask for beyond.
+//! The peer's certificate, and the admission checks on it. The handshake has already verified the
+//! CA; these are the additional checks of etcd's flags.
 
 use crate::options::TlsOptions;
 use rustls::client::verify_server_name;
@@ -12,22 +12,23 @@ use std::sync::Arc;
 use x509_parser::prelude::{FromDer, X509Certificate};
 use x509_parser::revocation_list::CertificateRevocationList;
 
-/// A certificate's number, without leading zeros.
+/// A certificate's serial number, without leading zeros.
 pub(crate) type Serial = Vec<u8>;
 
-/// Why somebody with a good certificate is not let in.
+/// The reason a validly signed certificate is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum NotAllowed {
     Revoked,
     Name,
 }
 
-/// The other side, by the certificates that it showed.
+/// The identity in the peer's certificate chain.
 #[derive(Clone, Debug, Default)]
 pub struct PeerCertificate {
-    /// The common name of its own: a user's name, for etcd's clients.
+    /// The leaf certificate's common name, which is the user name for etcd clients.
     pub name: Option<Arc<str>>,
-    /// When its own was issued, or else became valid: Unix time, ms.
+    /// The leaf certificate's issue time or, if unknown, the start of its validity, in Unix
+    /// milliseconds.
     pub issued_ms: u64,
     serials: Vec<Serial>,
 }
@@ -41,7 +42,7 @@ fn parsed<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>
 }
 
 impl PeerCertificate {
-    /// Reads a chain, its own certificate first.
+    /// Parses a chain that starts with the leaf certificate.
     pub(crate) fn read(chain: &[CertificateDer<'_>]) -> PeerCertificate {
         let own = chain.first().and_then(parsed);
         let issued_ms = own.as_ref().map_or(0, |own| {
@@ -60,13 +61,13 @@ impl PeerCertificate {
         Ok(PeerCertificate::read(&chain.map_err(|e| format!("{}: {e}", path.display()))?))
     }
 
-    /// Returns its own serial number in lowercase hexadecimal without leading zeros, if it has
-    /// shown a certificate.
+    /// Returns the leaf certificate's serial number in lowercase hexadecimal without leading zeros,
+    /// if the peer presented one.
     pub fn serial(&self) -> Option<String> {
         self.serials.first().map(|serial| crate::serial::hex(serial))
     }
 
-    /// Whether it showed nothing.
+    /// Returns whether the peer presented no certificate.
     pub(crate) fn is_nothing(&self) -> bool {
         self.serials.is_empty()
     }
@@ -75,7 +76,7 @@ impl PeerCertificate {
         self.serials.iter().any(|serial| revoked.contains(serial))
     }
 
-    /// Whether it may come in.
+    /// Checks the revocation list and the allowed names and hosts.
     pub(crate) fn check(
         &self,
         chain: &[CertificateDer<'_>],
@@ -97,8 +98,8 @@ impl PeerCertificate {
     }
 }
 
-/// The numbers in a revocation list. Like etcd's, it counts for all authorities, and after its
-/// time too.
+/// Returns the serial numbers in a revocation list. As in etcd, the list applies to all CAs, even
+/// after it expires.
 pub(crate) fn revoked(path: &Path, contents: &[u8]) -> Result<BTreeSet<Serial>, String> {
     let bad = |e: &dyn std::fmt::Display| format!("{} is no revocation list: {e}", path.display());
     let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(contents).collect();
@@ -114,7 +115,7 @@ pub(crate) fn revoked(path: &Path, contents: &[u8]) -> Result<BTreeSet<Serial>, 
     Ok(all)
 }
 
-/// When the first of these certificates expires: Unix time, s.
+/// Returns the earliest expiry of these certificates, in Unix seconds.
 pub(crate) fn expiry(chain: &[CertificateDer<'_>]) -> i64 {
     let ends = chain.iter().filter_map(parsed).map(|c| c.validity().not_after.timestamp());
     ends.min().unwrap_or_default()

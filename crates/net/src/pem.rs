@@ -1,4 +1,4 @@
-//! Files in PEM, however they were saved.
+//! Reads PEM files regardless of their text encoding.
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -8,8 +8,8 @@ use std::path::Path;
 use std::sync::Arc;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// The file as its author meant it: without a byte-order mark, and in UTF-8. What is no text stays as
-/// it is, and whoever looks for a certificate in it says so.
+/// Reads a file as UTF-8 without a byte-order mark. Binary content is returned unchanged, for the
+/// parser to report.
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, String> {
     let bytes = std::fs::read(path).map_err(|e| format!("cannot read {}: {e}", path.display()))?;
     Ok(match synod_base::text_of(&bytes) {
@@ -18,7 +18,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, String> {
     })
 }
 
-/// The key in such a file. `Err` says what is wrong with it, for behind the file's name.
+/// Parses a private key. The error message is meant to follow the file name.
 pub(crate) fn secret(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     PrivateKeyDer::from_pem_slice(pem).map_err(|_| {
         let encrypted = String::from_utf8_lossy(pem).contains("ENCRYPTED");
@@ -32,7 +32,8 @@ pub(crate) fn secret(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     })
 }
 
-/// A certificate, and the key to it. rustls would read it as webpki does, which knows no version 1.
+/// Pairs a certificate chain with its key and checks that they match. rustls's own check uses
+/// webpki, which rejects X.509 version 1.
 pub fn fitted(
     chain: Vec<CertificateDer<'static>>,
     secret: &PrivateKeyDer<'_>,
@@ -46,7 +47,7 @@ pub fn fitted(
     Ok(Arc::new(CertifiedKey::new(chain, key).into()))
 }
 
-/// Why a certificate and a key cannot be used together.
+/// Explains why a certificate and a key cannot be used together.
 pub(crate) fn misfit(e: &rustls::Error) -> &'static str {
     match e {
         rustls::Error::InconsistentKeys(_) => "the key belongs to another certificate",

@@ -1,5 +1,5 @@
-//! The cryptography of all connections and tokens: ring's, and keys on the curve P-521, which ring
-//! has not and the programs of others show.
+//! The crypto provider for all connections and tokens: ring, plus P-521 keys, which ring lacks but
+//! other programs use.
 
 use p521::ecdsa::signature::Signer as _;
 use p521::ecdsa::signature::hazmat::PrehashVerifier;
@@ -17,11 +17,11 @@ use rustls::{Error, SignatureAlgorithm, SignatureScheme};
 use std::fmt;
 use std::sync::{Arc, LazyLock};
 
-/// Bytes of a number on the curve.
+/// The size of a P-521 scalar, in bytes.
 pub(crate) const NUMBER: usize = 66;
 const SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
 
-/// All that can be verified. It is made once and stays.
+/// All supported verification algorithms, built once and leaked.
 static KNOWN: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
     let ring = default_provider().signature_verification_algorithms;
     let all = ring.all.iter().copied().chain(METHODS);
@@ -33,7 +33,7 @@ static KNOWN: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
     }
 });
 
-/// See the file's header.
+/// Returns ring's crypto provider, extended with P-521.
 pub fn provider() -> CryptoProvider {
     CryptoProvider {
         signature_verification_algorithms: *KNOWN,
@@ -42,7 +42,7 @@ pub fn provider() -> CryptoProvider {
     }
 }
 
-/// A signature by such a key, of a text with this hash.
+/// ECDSA verification on P-521 with a given hash.
 struct Method {
     hash: &'static digest::Algorithm,
     id: AlgorithmIdentifier,
@@ -69,7 +69,7 @@ impl SignatureVerificationAlgorithm for Method {
     ) -> Result<(), InvalidSignature> {
         let key = VerifyingKey::from_sec1_bytes(public_key).map_err(|_| InvalidSignature)?;
         let signature = Signature::from_der(signature).map_err(|_| InvalidSignature)?;
-        // The same number, as long as the curve's: the crate refuses short ones.
+        // Left-pad the hash to the scalar size, because the `p521` crate rejects short ones.
         let mut hash = [0; NUMBER];
         let short = digest::digest(self.hash, message);
         hash[NUMBER - short.as_ref().len()..].copy_from_slice(short.as_ref());
@@ -94,7 +94,7 @@ impl KeyProvider for Keys {
     }
 }
 
-/// A private key of any kind that is known.
+/// Loads a private key of any supported type.
 pub(crate) fn own_key(key: &PrivateKeyDer<'_>) -> Result<Arc<dyn SigningKey>, Error> {
     any_supported_type(key).or_else(|unknown| {
         let secret = match key {
@@ -113,7 +113,7 @@ pub(crate) fn own_key(key: &PrivateKeyDer<'_>) -> Result<Arc<dyn SigningKey>, Er
     })
 }
 
-/// A private key on the curve, and its public one.
+/// A P-521 key pair.
 #[derive(Clone)]
 struct Own {
     own: Arc<OwnKey>,

@@ -1,11 +1,11 @@
-//! Lines of the log that somebody else can cause: so many a second, and how many were left out.
+//! Rate limiting for log messages that a remote party can trigger.
 
 use std::time::{Duration, Instant};
 
-/// So many a second are told of, at most; others are counted only.
+/// Maximum messages per second. The rest are only counted.
 const TOLD_A_SECOND: u32 = 10;
 
-/// See the file's header.
+/// A log rate limiter that counts suppressed messages.
 #[derive(Default)]
 pub struct Rate {
     second: Option<Instant>,
@@ -14,12 +14,13 @@ pub struct Rate {
 }
 
 impl Rate {
-    /// Nothing was told of yet.
+    /// Creates a limiter with its full allowance.
     pub const fn new() -> Rate {
         Rate { second: None, told: 0, left_out: 0 }
     }
 
-    /// How many were left out before this one, if one more may be told of now.
+    /// Returns `None` if this message must be suppressed, and otherwise the number suppressed since
+    /// the last one.
     pub fn tell(&mut self) -> Option<u64> {
         if self.second.is_none_or(|second| second.elapsed() >= Duration::from_secs(1)) {
             (self.second, self.told) = (Some(Instant::now()), 0);

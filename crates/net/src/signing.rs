@@ -1,4 +1,4 @@
-//! Signatures as JSON Web Tokens have them (RFC 7518), with keys from files.
+//! JSON Web Token signatures (RFC 7518), with keys loaded from files.
 
 use crate::provider::{NUMBER, own_key as any_key, provider};
 use crate::tls::certificates;
@@ -12,8 +12,8 @@ use std::sync::Arc;
 use x509_parser::prelude::{FromDer, X509Certificate};
 use x509_parser::x509::SubjectPublicKeyInfo;
 
-/// Methods with a pair of keys, and for those of elliptic curves the bytes of a number in a
-/// signature.
+/// The asymmetric algorithms, each with the byte size of its ECDSA scalars, or 0 if it is not
+/// ECDSA.
 const METHODS: [(&str, SignatureScheme, usize); 10] = [
     ("RS256", SignatureScheme::RSA_PKCS1_SHA256, 0),
     ("RS384", SignatureScheme::RSA_PKCS1_SHA384, 0),
@@ -27,7 +27,7 @@ const METHODS: [(&str, SignatureScheme, usize); 10] = [
     ("EdDSA", SignatureScheme::ED25519, 0),
 ];
 
-/// Signs, and tells what it has signed.
+/// A key that signs and verifies tokens.
 pub struct Signer {
     method: &'static str,
     key: Key,
@@ -38,15 +38,15 @@ enum Key {
     Pair {
         scheme: SignatureScheme,
         number: usize,
-        /// `None`: it only tells.
+        /// `None` for a verification-only key.
         own: Option<Arc<dyn SigningKey>>,
         public: Vec<u8>,
     },
 }
 
 impl Signer {
-    /// With one of the methods of the RFC and the keys in these files (PEM, but the secret of
-    /// `HS...`, which is the private file as it is). `Err` says what is missing or wrong.
+    /// Loads the keys for an RFC 7518 algorithm. The files are PEM, except that `HS...` uses the
+    /// raw private file as its secret. The error says what is missing or invalid.
     pub fn open(
         method: &str,
         public: Option<&Path>,
@@ -85,12 +85,12 @@ impl Signer {
         Ok(Signer { method, key: Key::Pair { scheme, number, own, public } })
     }
 
-    /// The method's name.
+    /// Returns the algorithm's name.
     pub fn method(&self) -> &'static str {
         self.method
     }
 
-    /// A signature; `None` if there is no key for it.
+    /// Signs a message. Returns `None` without a private key.
     pub fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
         match &self.key {
             Key::Secret(key) => Some(hmac::sign(key, message).as_ref().to_vec()),
@@ -101,7 +101,7 @@ impl Signer {
         }
     }
 
-    /// Whether a message was signed with this key.
+    /// Returns whether `signature` is valid for `message`.
     pub fn is_good(&self, message: &[u8], signature: &[u8]) -> bool {
         let (scheme, number, public) = match &self.key {
             Key::Secret(key) => return hmac::verify(key, message, signature).is_ok(),
@@ -133,7 +133,7 @@ fn bits(info: &SubjectPublicKeyInfoDer<'_>) -> Option<Vec<u8>> {
     Some(info.subject_public_key.data.to_vec())
 }
 
-/// From a file with a public key, or with a certificate.
+/// Extracts the public key from a PEM public key or certificate.
 fn public_key(path: &Path, pem: &[u8]) -> Result<Vec<u8>, String> {
     if let Ok(info) = SubjectPublicKeyInfoDer::from_pem_slice(pem) {
         return bits(&info).ok_or_else(|| format!("{} has no public key", path.display()));
@@ -144,7 +144,8 @@ fn public_key(path: &Path, pem: &[u8]) -> Result<Vec<u8>, String> {
     Ok(own.public_key().subject_public_key.data.to_vec())
 }
 
-/// Two numbers of so many bytes, from a signature as TLS has it. A length is one byte, or 0x81 and one.
+/// Converts a DER ECDSA signature to two scalars of `number` bytes each. A DER length here is one
+/// byte, or 0x81 and one byte.
 fn fixed(der: &[u8], number: usize) -> Option<Vec<u8>> {
     let mut rest = der.get(if der.get(1) == Some(&0x81) { 3 } else { 2 }..)?;
     let mut out = Vec::with_capacity(2 * number);
@@ -158,7 +159,7 @@ fn fixed(der: &[u8], number: usize) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// The way back; nothing for what has another length.
+/// Converts a fixed-size ECDSA signature to DER. Returns an empty vector if the length is wrong.
 fn der(signature: &[u8], number: usize) -> Vec<u8> {
     if signature.len() != 2 * number {
         return Vec::new();
@@ -172,7 +173,7 @@ fn der(signature: &[u8], number: usize) -> Vec<u8> {
         body.resize(body.len() + sign, 0);
         body.extend_from_slice(value);
     }
-    // From 128 bytes on, the length has a byte that says so before it.
+    // Lengths of 128 and above use DER's long form.
     let length = [0x81, body.len() as u8];
     let length = if body.len() < 128 { &length[1..] } else { &length[..] };
     [&[0x30], length, &body[..]].concat()

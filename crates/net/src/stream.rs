@@ -7,20 +7,20 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 
-/// See the file's header. What is written is sent at the latest by a flush.
+/// A plaintext or TLS connection. Writes may be buffered until a flush.
 pub enum Stream {
-    /// As it comes.
+    /// Plaintext TCP.
     Plain(TcpStream),
-    /// As it comes, by a socket that is a file.
+    /// A plaintext Unix domain socket.
     Local(UnixStream),
-    /// Encrypted; who dialled is on the other end.
+    /// The server side of a TLS connection.
     Accepted(Box<tokio_rustls::server::TlsStream<TcpStream>>),
-    /// Encrypted; dialled from here.
+    /// The client side of a TLS connection.
     Dialled(Box<tokio_rustls::client::TlsStream<TcpStream>>),
 }
 
 impl Stream {
-    /// Its own address and that of the other end, while it is open.
+    /// Returns the local and peer addresses of an open TCP connection.
     pub fn ends(&self) -> Option<(SocketAddr, SocketAddr)> {
         let stream = match self {
             Stream::Plain(stream) => stream,
@@ -31,7 +31,7 @@ impl Stream {
         Some((stream.local_addr().ok()?, stream.peer_addr().ok()?))
     }
 
-    /// What both sides have agreed to speak above, if they did.
+    /// Returns the negotiated ALPN protocol, if any.
     pub fn protocol(&self) -> Option<&[u8]> {
         match self {
             Stream::Plain(_) | Stream::Local(_) => None,

@@ -1,4 +1,4 @@
-//! Certificates, and handshakes with them.
+//! Certificate loading and TLS handshakes.
 
 use crate::anybody::AnyServer;
 use crate::options::{Chosen, TlsOptions};
@@ -20,12 +20,12 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-/// How long a handshake may take.
+/// The handshake timeout.
 pub const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
-/// Between two looks at the files.
+/// The interval for polling the certificate files.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
-/// What a handshake begins with.
+/// The first byte of a TLS handshake.
 pub const HANDSHAKE: u8 = 0x16;
 
 #[derive(Clone)]
@@ -37,7 +37,7 @@ struct Loaded {
     expires: i64,
 }
 
-/// Certificates as they stand in their files, and what was made of them.
+/// Server and client TLS configurations that reload when their files change.
 pub struct Tls {
     options: TlsOptions,
     loaded: RwLock<Loaded>,
@@ -53,8 +53,8 @@ impl fmt::Debug for Tls {
 }
 
 impl Tls {
-    /// Reads the files; on the present runtime they are looked at again for as long as this is
-    /// used. `Err` says which file is wrong, and how.
+    /// Loads the files and spawns a task on the current runtime that polls them while the result is
+    /// in use. The error names the faulty file and the problem.
     pub fn open(options: TlsOptions) -> Result<Arc<Tls>, String> {
         let loaded = RwLock::new(load(&options, contents(&options)?)?);
         let (reloads, failures) = (watch::Sender::new(()), Mutex::default());
@@ -65,7 +65,8 @@ impl Tls {
         Ok(tls)
     }
 
-    /// Clients that check it refuse to connect, and nobody here would know why.
+    /// Warns of an expired certificate, because clients would reject it without any trace on this
+    /// side.
     fn warn_if_expired(&self) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         if self.expires() <= now as i64 {
@@ -81,7 +82,7 @@ impl Tls {
         self.loaded.read().unwrap_or_else(|e| e.into_inner()).clone()
     }
 
-    /// Takes the files as they are now; whether they had changed.
+    /// Reloads the files and returns whether they had changed.
     pub fn reload(&self) -> Result<bool, String> {
         let contents = contents(&self.options)?;
         if *self.loaded().contents == contents[..] {
@@ -99,7 +100,8 @@ impl Tls {
         Ok(true)
     }
 
-    /// Takes the revocation list alone: whom it names is not served until the rest is right.
+    /// Loads only the revocation list, so that revocations take effect even while other files are
+    /// invalid.
     fn revoke(&self, contents: &[Vec<u8>]) {
         let crl = &self.options.crl;
         let list = contents.last().filter(|_| !crl.as_os_str().is_empty());
@@ -112,29 +114,29 @@ impl Tls {
         }
     }
 
-    /// When the certificate that is shown expires: Unix time, s.
+    /// Returns the expiry of this side's certificate, in Unix seconds.
     pub fn expires(&self) -> i64 {
         self.loaded().expires
     }
 
-    /// How many handshakes with who dialled have failed, by reason: all that there can be.
+    /// Returns the number of failed incoming handshakes for every possible reason.
     pub fn failures(&self) -> BTreeMap<&'static str, u64> {
         let counted = self.failures.lock().unwrap_or_else(|e| e.into_inner());
         REASONS.map(|reason| (reason, counted.get(reason).copied().unwrap_or_default())).into()
     }
 
-    /// Whether everybody must show a certificate.
+    /// Returns whether every client must present a certificate.
     pub fn demands(&self) -> bool {
         let TlsOptions { ca, optional, allow_plain, .. } = &self.options;
         !ca.as_os_str().is_empty() && !optional && !allow_plain
     }
 
-    /// How many refusals were not logged since the one before, if this one is to be.
+    /// Returns the number of suppressed log messages, or `None` if this one must be suppressed too.
     fn next_line(&self) -> Option<u64> {
         self.rate.lock().unwrap_or_else(|e| e.into_inner()).tell()
     }
 
-    /// Shakes hands with whoever has dialled; tells what he showed, too.
+    /// Performs the server handshake, and returns the stream and the client's certificate.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<(Stream, PeerCertificate)> {
         let address = stream.peer_addr().ok();
         let accepted = tokio::time::timeout(HANDSHAKE_WITHIN, self.shake(stream)).await;
@@ -144,7 +146,7 @@ impl Tls {
             let mut counted = self.failures.lock().unwrap_or_else(|e| e.into_inner());
             *counted.entry(reason).or_default() += 1;
             drop(counted);
-            // Probes connect and go without a word.
+            // Do not log probes, which connect and close without sending anything.
             let is_refusal = !["not_tls", "timed_out", "broken"].contains(&reason);
             if let Some(left_out) = is_refusal.then(|| self.next_line()).flatten() {
                 let address = address.map(tracing::field::display);
@@ -187,19 +189,19 @@ impl Tls {
         Ok(shown)
     }
 
-    /// Returns when what somebody showed is revoked.
+    /// Waits until the peer's certificate is revoked.
     pub async fn revoked(&self, shown: &PeerCertificate) {
         if shown.is_nothing() {
             return pending().await;
         }
         let mut reloads = self.reloads.subscribe();
         while !shown.is_revoked(&self.loaded().revoked) {
-            // The sender is this.
+            // This cannot fail, because `self` owns the sender.
             let _ = reloads.changed().await;
         }
     }
 
-    /// Shakes hands with the host that was dialled (its name, or its address).
+    /// Performs the client handshake with `host`, a DNS name or IP address.
     pub async fn connect(&self, host: &str, stream: TcpStream) -> io::Result<Stream> {
         let loaded = self.loaded();
         let stream = shake(loaded.client.clone(), host, stream).await?;
@@ -210,7 +212,7 @@ impl Tls {
     }
 }
 
-/// Why handshakes fail.
+/// The reasons for which a handshake can fail.
 const REASONS: [&str; 10] = [
     "no_certificate",
     "expired",
@@ -235,7 +237,7 @@ fn reason(e: &io::Error) -> &'static str {
         Some(NoCertificatesPresented) => "no_certificate",
         Some(InvalidCertificate(why)) => match why {
             Bad::Expired | Bad::ExpiredContext { .. } => "expired",
-            // Another authority may have the name of the one that is known.
+            // A bad signature can come from another CA with the same name as the trusted one.
             Bad::UnknownIssuer | Bad::BadSignature => "unknown_authority",
             Bad::Revoked => "revoked",
             _ => "not_allowed",
@@ -248,7 +250,7 @@ fn reason(e: &io::Error) -> &'static str {
     }
 }
 
-/// Shakes hands with the host that was dialled.
+/// Performs the client handshake with `host`.
 pub(crate) async fn shake(
     config: Arc<ClientConfig>,
     host: &str,
@@ -353,15 +355,16 @@ fn load(options: &TlsOptions, contents: Vec<Vec<u8>>) -> Result<Loaded, String> 
     })
 }
 
-/// When the first of the certificates in a file expires: Unix time, s; `None`: there is none.
+/// Returns the earliest expiry of the certificates in a file, in Unix seconds, or `None` if none
+/// can be read.
 pub fn expires(path: &Path) -> Option<i64> {
     certificates(&crate::pem::read(path).ok()?).ok().map(|chain| expiry(&chain))
 }
 
-/// What is wrong with a file that has begun well.
+/// The error message for a malformed certificate in a PEM file.
 pub(crate) const BROKEN: &str = "a certificate in it is damaged";
 
-/// The certificates in PEM; there is one at least.
+/// Parses the certificates in PEM data, and fails if there are none.
 pub(crate) fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let all = all.map_err(|_| BROKEN.to_owned())?;

@@ -1,9 +1,9 @@
-//! Certificates that Go's programs believe, etcd among them, and webpki refuses: one that is
-//! itself among those that are trusted, whatever it says it is for, and one of version 1, which
-//! `openssl x509 -req` makes without a file of extensions.
+//! Accepts two kinds of certificate that Go programs such as etcd trust but webpki rejects: a
+//! certificate that is itself a trust anchor, even if it is marked as a CA, and an X.509 version 1
+//! certificate, which `openssl x509 -req` creates without an extensions file.
 //!
-//! **Invariant**: webpki is asked first. What is taken beyond is in its time, and either stands in
-//! the file of authorities to the byte, or one of these has signed it.
+//! **Invariant**: webpki runs first. The fallback accepts a certificate only within its validity
+//! period, and only if it is byte-identical to one in the CA file or signed by one of them.
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -21,14 +21,14 @@ use rustls::{
 use std::sync::Arc;
 use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
-/// Those that are trusted, and how signatures are verified.
+/// The trust anchors and the supported signature algorithms.
 #[derive(Debug, Clone)]
 struct Trusted {
     certificates: Arc<[CertificateDer<'static>]>,
     known: WebPkiSupportedAlgorithms,
 }
 
-/// What a certificate is shown for.
+/// The purpose for which a certificate is presented.
 #[derive(Clone, Copy)]
 enum Use {
     Client,
@@ -39,13 +39,13 @@ fn read<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> 
     X509Certificate::from_der(certificate).ok().map(|(_, read)| read)
 }
 
-/// Whether it is good at that time.
+/// Returns whether `now` is within the certificate's validity period.
 fn is_in_time(certificate: &X509Certificate<'_>, now: UnixTime) -> bool {
     let (validity, now) = (certificate.validity(), now.as_secs() as i64);
     (validity.not_before.timestamp()..=validity.not_after.timestamp()).contains(&now)
 }
 
-/// One that names no use is for any.
+/// Checks the extended key usage. A certificate without that extension is valid for any purpose.
 fn is_for(certificate: &X509Certificate<'_>, used: Use) -> bool {
     let named = certificate.extended_key_usage().ok().flatten().map(|named| named.value.clone());
     named.is_none_or(|named| {
@@ -58,7 +58,7 @@ fn is_for(certificate: &X509Certificate<'_>, used: Use) -> bool {
 impl Trusted {
     fn has_signed(&self, own: &X509Certificate<'_>, authority: &X509Certificate<'_>) -> bool {
         let method = own.signature_algorithm.algorithm.as_bytes();
-        // An object's identifier, behind its kind and length.
+        // Compare the OID, skipping its DER tag and length.
         let is_meant = |id: &[u8]| id.get(2..).is_some_and(|id| id.starts_with(method));
         let key = &authority.public_key().subject_public_key.data;
         let text = own.tbs_certificate.as_ref();
@@ -67,7 +67,7 @@ impl Trusted {
             && methods.any(|m| m.verify_signature(key, text, &own.signature_value.data).is_ok())
     }
 
-    /// See the file's header.
+    /// Returns whether the fallback accepts a certificate that webpki rejected.
     fn takes(&self, own: &CertificateDer<'_>, used: Use, now: UnixTime) -> bool {
         let Some(read_own) = read(own).filter(|own| is_in_time(own, now) && is_for(own, used))
         else {
@@ -84,7 +84,7 @@ impl Trusted {
             && self.certificates.iter().filter_map(read).any(|authority| signs(&authority))
     }
 
-    /// The signature of a handshake, by a certificate that webpki does not read.
+    /// Verifies a TLS 1.2 handshake signature with a certificate that webpki cannot parse.
     fn verify_12(
         &self,
         message: &[u8],
@@ -208,7 +208,8 @@ fn store(certificates: &[CertificateDer<'static>]) -> Result<Arc<RootCertStore>,
     Ok(Arc::new(roots))
 }
 
-/// Lets in clients with a certificate of these authorities; `optional`: those without any, too.
+/// Returns a verifier for client certificates from these CAs. With `optional`, it also accepts
+/// clients without a certificate.
 pub(crate) fn clients(
     authorities: &[CertificateDer<'static>],
     optional: bool,
@@ -220,7 +221,7 @@ pub(crate) fn clients(
     Ok(Arc::new(Clients { usual, trusted: trusted(authorities, provider) }))
 }
 
-/// Believes servers with a certificate of these authorities.
+/// Returns a verifier for server certificates from these CAs.
 pub fn servers(
     authorities: &[CertificateDer<'static>],
     provider: &Arc<CryptoProvider>,
