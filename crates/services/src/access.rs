@@ -1,13 +1,14 @@
-//! Who asks, and what they may. A task works for somebody; every key that it touches is checked
-//! where it is known.
+//! Caller identity and authorization. Each task runs on behalf of a caller, and each key that it
+//! touches is checked where that key is known.
 //!
 //! **Invariants**
-//! - Work that nobody is known to have asked for may do nothing ([`who`] is `Nobody`).
-//! - A write carries the revision of users at which it was allowed, and does nothing if its cell
-//!   has heard of a change since ([`Command::Checked`]); all have when the change is answered.
-//! - Every check ends in [`synod_coord::decide`]: by [`authorize`], which audits a refusal, or by
-//!   [`allows`], where the answer only selects what the caller is shown.
-//! - Only root may ask for one of Synod's secrets by its key, or compare or sort by its value.
+//! - A task without a known caller has no permissions ([`who`] is `Nobody`).
+//! - A write carries the user revision at which it was authorized, and is rejected if its cell has
+//!   since seen a change ([`Command::Checked`]). All cells have seen a change by the time it is
+//!   acknowledged.
+//! - Every check ends in [`synod_coord::decide`], through either [`authorize`], which audits
+//!   denials, or [`allows`], which only filters what the caller sees.
+//! - Only root may read one of Synod's secrets by its key, or compare or sort by its value.
 
 pub use synod_coord::{Action, Certificate, Need, ResourcePolicy, UserId, Who};
 
@@ -22,16 +23,16 @@ use synod_mvcc::{
 };
 use tokio::task::JoinHandle;
 
-/// Who asks, and from where.
+/// The caller's identity and address.
 #[derive(Clone, Default)]
 pub struct Asker {
-    /// On whose behalf.
+    /// The principal.
     pub who: Who,
     /// The address of a client.
     pub from: Option<IpAddr>,
     /// The name of the call in the audit log. Without one, the API audits refusals itself.
     method: Option<Method>,
-    /// The call that works with keys in the user's place, if one does.
+    /// The active delegation, if a service call is accessing keys on the user's behalf.
     pub(crate) delegation: Option<Arc<Delegation>>,
 }
 
@@ -45,12 +46,12 @@ pub enum Method {
 }
 
 impl Asker {
-    /// Whoever asks for himself.
+    /// Creates a caller without a delegation.
     pub fn new(who: Who, from: Option<IpAddr>) -> Asker {
         Asker { who, from, method: None, delegation: None }
     }
 
-    /// Has refusals audited under this name.
+    /// Sets the method name under which denials are audited.
     pub fn calling(self, method: Method) -> Asker {
         Asker { method: Some(method), ..self }
     }
@@ -68,41 +69,41 @@ impl Asker {
 }
 
 tokio::task_local! {
-    /// For whom the present task works.
+    /// The current task's caller.
     static ASKER: Asker;
 }
 
-/// Who has asked for what the present task does, and from where.
+/// Returns the current task's caller and address.
 pub fn asker() -> Asker {
     ASKER.try_with(Clone::clone).unwrap_or_default()
 }
 
-/// For whom the present task works.
+/// Returns the current task's principal.
 pub fn who() -> Who {
     with_asker(|asker| asker.who.clone())
 }
 
-/// From where that was asked.
+/// Returns the address of the current task's caller.
 pub fn from() -> Option<IpAddr> {
     ASKER.try_with(|asker| asker.from).unwrap_or_default()
 }
 
-/// Work for who has asked.
+/// Runs a future on behalf of `asker`.
 pub fn asked_by<F: Future>(asker: Asker, work: F) -> impl Future<Output = F::Output> {
     ASKER.scope(asker, work)
 }
 
-/// The same work, done for somebody.
+/// Runs a future as `who`, keeping the current caller's address.
 pub fn on_behalf<F: Future>(who: Who, work: F) -> impl Future<Output = F::Output> {
     asked_by(Asker::new(who, from()), work)
 }
 
-/// Does something at once for who has asked.
+/// Runs a synchronous closure on behalf of `asker`.
 pub fn at_once<T>(asker: &Asker, work: impl FnOnce() -> T) -> T {
     ASKER.sync_scope(asker.clone(), work)
 }
 
-/// A task for whoever the present one works for.
+/// Spawns a task that inherits the current caller.
 pub fn spawn<F>(work: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
@@ -111,7 +112,7 @@ where
     tokio::spawn(asked_by(asker(), work))
 }
 
-/// A task of this member's own.
+/// Spawns a task that runs as this member.
 pub fn spawn_own<F>(work: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
@@ -160,19 +161,19 @@ pub fn allows(users: &Users, action: Action<'_>, policy: ResourcePolicy) -> bool
     with_asker(|asker| decide(users, &asker.who, action, policy).is_ok())
 }
 
-/// Returns whether users are on, and the present task's caller may do everything.
+/// Returns whether authentication is enabled and the current caller has root access.
 pub fn is_root(users: &Users) -> bool {
     users.enabled && allows(users, Action::Call(Need::Root), ResourcePolicy::Abstains)
 }
 
 impl Keyspace {
-    /// Refuses whoever may not use a range so.
+    /// Checks that the caller has `right` on a range.
     pub fn permit(&self, range: &KeyRange, right: Right) -> Result<()> {
         permit_in(&self.users(), range, right)
     }
 
-    /// Refuses whoever may not use all keys that hang on a lease. A session is its user's,
-    /// whatever hangs on it.
+    /// Checks that the caller has `right` on all keys attached to a lease. For a session, checks
+    /// ownership instead.
     pub fn permit_lease(&self, id: i64, right: Right) -> Result<()> {
         let users = &self.users();
         if !users.enabled || id == 0 {
@@ -186,7 +187,8 @@ impl Keyspace {
         if keys.contains(&session_key(id))
             && let Some(session) = session::known_here(self, id)?
         {
-            // One from before there were users is anybody's who knows of it.
+            // A session from before authentication was enabled is open to any user who knows its
+            // ID.
             return match &*session.user {
                 "" => authorize(users, Action::Call(Need::User)),
                 _ if session.is_orphaned(users) => authorize(users, Action::Call(Need::Root)),
@@ -199,12 +201,12 @@ impl Keyspace {
         Ok(())
     }
 
-    /// The same for all leases that a transaction may use.
+    /// Checks write permission on all leases that a transaction may use.
     pub(crate) fn permit_leases(&self, txn: &TxnRequest) -> Result<()> {
         txn.leases().into_iter().try_for_each(|id| self.permit_lease(id, Right::Write))
     }
 
-    /// The command as it is proposed: with the revision of users at which it was allowed.
+    /// Authorizes a command and encodes it with the current user revision.
     pub(crate) fn checked(
         &self,
         command: &Command,
@@ -212,7 +214,7 @@ impl Keyspace {
     ) -> Result<Bytes> {
         let users = &self.users();
         permit(users)?;
-        // Before anybody was made, some members may not know this.
+        // Until users are first changed, some members may not support `Checked`.
         if !users.were_changed() {
             return Ok(command.encode());
         }
@@ -220,8 +222,8 @@ impl Keyspace {
         Ok(Command::Checked { revision: users.revision, command }.encode())
     }
 
-    /// At its own addresses a cell takes any key. Storing one outside the cell's prefix needs WRITE
-    /// on the whole prefix, or every user could fill the cell's quota.
+    /// On its dedicated ports, a cell accepts any key. Storing one outside the cell's prefix needs
+    /// WRITE on the whole prefix, or every user could fill the cell's quota.
     fn permit_cell(&self, users: &Users, command: &Command) -> Result<()> {
         if self.has_users() {
             return Ok(());
@@ -273,7 +275,7 @@ fn puts_outside(txn: &TxnRequest, prefix: &[u8]) -> bool {
     })
 }
 
-/// Refuses whoever may not use a range so.
+/// Checks that the caller has `right` on a range.
 fn permit_in(users: &Users, range: &KeyRange, right: Right) -> Result<()> {
     if !users.enabled {
         return Ok(());
@@ -318,7 +320,7 @@ fn permit_delete(users: &Users, range: &KeyRange, reads: bool) -> Result<()> {
     if reads { permit_in(users, range, Right::Read) } else { Ok(()) }
 }
 
-/// Refuses whoever may not do a transaction: both branches, whichever will be taken.
+/// Checks the caller's permissions for both branches of a transaction.
 pub fn permit_txn(users: &Users, txn: &TxnRequest) -> Result<()> {
     for compare in &txn.compare {
         permit_in(users, &compare.range, Right::Read)?;

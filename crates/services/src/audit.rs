@@ -1,5 +1,5 @@
-//! Who has logged in, whose requests were refused because of who asks, and who has changed users, roles,
-//! members and cells: lines of the log with the target `synod::audit`.
+//! The audit log, under the target `synod::audit`: logins, denied requests, and changes to users,
+//! roles, members and cells.
 
 use crate::access::{Who, from, who};
 use crate::{Error, Result};
@@ -11,7 +11,7 @@ use synod_net::Rate;
 
 static REFUSALS: Mutex<Rate> = Mutex::new(Rate::new());
 
-/// Tells of a request that was refused because of who asks. `code`: the refusal, as gRPC calls it.
+/// Logs a request that failed authentication or authorization. `code` is the gRPC status name.
 pub fn refused(who: &Who, address: Option<IpAddr>, method: &str, key: &[u8], code: &str) {
     denied(who, address, method, key, code, None);
 }
@@ -42,7 +42,7 @@ pub(crate) fn denied(
     );
 }
 
-/// Somebody has logged in for a token.
+/// Logs a successful login.
 pub(crate) fn logged_in(user: &str) {
     let address = from().map(tracing::field::display);
     tracing::info!(target: "synod::audit", event = "logged_in", user, address, "a user logged in");
@@ -74,8 +74,7 @@ pub(crate) fn job_written(method: &str, key: &str) {
     tracing::info!(target: "synod::audit", event = "job", user, address, method, key, "a job was changed");
 }
 
-/// What a command changes of who may do what, or takes part: the call, and what it names. Never a
-/// password, nor its hash.
+/// Returns the method name and target of an audited command. Never includes a password or its hash.
 fn change_of(command: &Command) -> Option<(&'static str, String)> {
     Some(match command {
         Command::Users(change) => return change_of_users(change),
@@ -125,14 +124,14 @@ fn keys(range: &synod_mvcc::KeyRange) -> String {
     format!("{}{end}", range.key.escape_ascii())
 }
 
-/// Tells of a command that was agreed on, or not, if it is one of those.
+/// Logs a command and its result, if it is an audited kind.
 pub(crate) fn agreed<T, E: Clone + Into<Error>>(command: &Command, done: &Result<T, E>) {
     if let Some((method, key)) = change_of(command) {
         changed(method, &key, done);
     }
 }
 
-/// Tells of a change of users, roles, members or cells.
+/// Logs a change to users, roles, members or cells.
 pub(crate) fn changed<T, E: Clone + Into<Error>>(method: &str, key: &str, done: &Result<T, E>) {
     let (who, address) = (who(), from());
     let code = match done {

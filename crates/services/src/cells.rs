@@ -1,6 +1,6 @@
-//! The cells of a cluster: in which one a key lies, and how they come and go. On the cluster's
-//! addresses the key decides, so clients need to know nothing; a call that touches several cells is
-//! refused, as each has revisions of its own.
+//! Routes keys to cells, and creates, changes and removes cells. On the cluster's main addresses,
+//! the key selects the cell, so clients need no routing logic. A request that spans cells is
+//! rejected, because each cell has its own revisions.
 
 use crate::{Error, Keyspace, Kind, Result};
 use bytes::Bytes;
@@ -14,10 +14,10 @@ use synod_mvcc::{
     MemberInfo, Op, TxnRequest,
 };
 
-/// A new cell has elected a leader by then.
+/// The timeout for a new cell to elect a leader.
 const READY_WITHIN: Duration = Duration::from_secs(20);
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
-/// Ports are at most 65,535, and some nodes' are high already.
+/// Maximum port offset. Ports end at 65,535, and some nodes already use high ones.
 const PORT_OFFSET_MAX: u32 = 10_000;
 
 fn over(cells: &Cells, range: &KeyRange, all: &[u32]) -> Error {
@@ -32,7 +32,8 @@ fn over(cells: &Cells, range: &KeyRange, all: &[u32]) -> Error {
     ))
 }
 
-/// The other cell where all of a range lies; `None`: it lies in this one.
+/// Returns the cell that holds the whole range, or `None` if this cell does. Fails if the range
+/// spans cells.
 pub fn of_range(cell: &Keyspace, range: &KeyRange) -> Result<Option<u32>> {
     if cell.handle().cell() != FIRST_CELL {
         return Ok(None);
@@ -45,7 +46,7 @@ pub fn of_range(cell: &Keyspace, range: &KeyRange) -> Result<Option<u32>> {
     }
 }
 
-/// The same for all that a transaction may touch.
+/// Like [`of_range`], for all keys that a transaction may touch.
 pub fn of_txn(cell: &Keyspace, txn: &TxnRequest) -> Result<Option<u32>> {
     if cell.handle().cell() != FIRST_CELL || cell.handle().published().cells().is_empty() {
         return Ok(None);
@@ -83,28 +84,29 @@ fn collect(txn: &TxnRequest, ranges: &mut Vec<KeyRange>) {
     }
 }
 
-/// A cell, as this node knows it.
+/// A cell's status as seen by this node.
 #[derive(Clone, Debug)]
 pub struct Known {
-    /// Its number.
+    /// The cell's number.
     pub number: u32,
-    /// Its name.
+    /// The cell's name.
     pub name: String,
-    /// What its keys begin with; of the first cell: nothing.
+    /// The key prefix, which is empty for the first cell.
     pub prefix: Bytes,
-    /// By which protocol it agrees.
+    /// The consensus protocol.
     pub protocol: String,
-    /// By how much its ports are higher; 0: it has none of its own.
+    /// The offset of the cell's dedicated ports, or 0 if it has none.
     pub port_offset: u16,
-    /// Who leads it, by name; empty: that is not known here.
+    /// The leader's name, or empty if this node does not know it.
     pub leader: String,
-    /// Its revision.
+    /// The current revision.
     pub revision: i64,
-    /// Logical bytes of its keys.
+    /// The logical size in bytes.
     pub size: u64,
-    /// At how many of them writes are refused; 0: no quota. Not known of the first cell.
+    /// The logical size at which writes are rejected, or 0 for no quota. Not reported for the first
+    /// cell.
     pub quota_bytes: u64,
-    /// What is wrong with it.
+    /// The active alarms.
     pub alarms: Vec<AlarmKind>,
 }
 
@@ -133,7 +135,7 @@ fn known(cell: &Keyspace, number: u32, info: Option<&CellInfo>) -> Known {
     known
 }
 
-/// Lists the cells, the first one first.
+/// Lists all cells, starting with the first.
 pub async fn list(cell: &Keyspace) -> Result<Vec<Known>> {
     cell.barrier().await?;
     let directory = cell.handle().published().cells().clone();
@@ -142,27 +144,27 @@ pub async fn list(cell: &Keyspace) -> Result<Vec<Known>> {
     Ok(cells)
 }
 
-/// A cell that is to be.
+/// A request to create a cell.
 #[derive(Clone, Debug)]
 pub struct Create {
-    /// Its name.
+    /// The cell's name.
     pub name: String,
-    /// What its keys begin with.
+    /// The key prefix.
     pub prefix: Bytes,
-    /// By which protocol it agrees; `None`: that of the first cell.
+    /// The consensus protocol. Defaults to the first cell's.
     pub protocol: Option<Protocol>,
-    /// The most logical bytes of its keys; 0: no limit.
+    /// The quota in logical bytes, or 0 for none.
     pub quota_bytes: u64,
-    /// By how much its ports are higher; 0: it has none of its own.
+    /// The offset of the cell's dedicated ports, or 0 for none.
     pub port_offset: u32,
 }
 
-/// The disks of the nodes. One without room for a cell's journal would end its whole node.
+/// The nodes' free disk space. A node without room for a new cell's journal would stop entirely.
 #[derive(Clone, Default, Debug)]
 pub struct Rooms {
-    /// What a new cell needs on each, bytes.
+    /// The bytes that a new cell needs on each node.
     pub needed: u64,
-    /// What each has left, by its name, as far as the nodes tell.
+    /// The free bytes by node name, for the nodes that report it.
     pub free: Vec<(String, u64)>,
 }
 
@@ -184,10 +186,10 @@ impl Rooms {
     }
 }
 
-/// Makes a cell of all voters, and waits until it has a leader.
+/// Creates a cell on all voters, and waits until it has a leader.
 pub async fn create(cell: &Keyspace, r: Create, rooms: &Rooms) -> Result<Known> {
     rooms.check()?;
-    // Where there is another one, all members know what a cell is.
+    // If a second cell already exists, all members support cells.
     let is_first = cell.handle().published().cells().is_empty();
     if is_first && let Some(behind) = cell.handle().behind().await.first() {
         return Err(Error::Precondition(format!("no cell was made: {behind}")));
@@ -219,8 +221,8 @@ fn check_offset(wanted: u32) -> Result<u16> {
     })
 }
 
-/// Refuses ports that other cells have, or members for something else: a client with the addresses of
-/// all members would write to two keyspaces.
+/// Rejects an offset whose ports collide with another cell's or a member's. A client with all
+/// members' addresses would otherwise write to two keyspaces.
 fn check_ports(cell: &Keyspace, name: &str, offset: u16) -> Result<()> {
     if offset == 0 {
         return Ok(());
@@ -251,7 +253,7 @@ fn check_ports(cell: &Keyspace, name: &str, offset: u16) -> Result<()> {
     }
 }
 
-/// Gives a cell another quota, or other addresses; `None`: as they are.
+/// Changes a cell's quota or port offset. `None` keeps the current value.
 pub async fn change(
     cell: &Keyspace,
     name: &str,
@@ -284,7 +286,7 @@ fn no_cell(directory: &Cells, name: &str) -> Error {
     Error::Missing(format!("there is no cell {name:?}: there are {}", all.join(", ")))
 }
 
-/// The number of the cell that is called so.
+/// Returns the number of the cell with this name.
 pub fn number_of(cell: &Keyspace, name: &str) -> Result<u32> {
     let published = cell.handle().published();
     let directory = published.cells();
@@ -300,7 +302,7 @@ fn first_member(member: &MemberInfo) -> FirstMember {
     FirstMember { id: member.id, name, peer_urls }
 }
 
-/// The directory has changed; waits until this node's member of a cell knows a leader.
+/// Waits until this node's member of a newly created cell knows a leader.
 async fn until_led(cell: &Keyspace, name: &str) -> Result<Known> {
     let begun = Instant::now();
     loop {
@@ -320,7 +322,7 @@ async fn until_led(cell: &Keyspace, name: &str) -> Result<Known> {
     }
 }
 
-/// Removes a cell. One that has keys goes only `with_keys`.
+/// Removes a cell. A cell that has keys is removed only if `with_keys` is set.
 pub async fn remove(cell: &Keyspace, name: String, with_keys: bool) -> Result<()> {
     cell.barrier().await?;
     let directory = cell.handle().published().cells().clone();
@@ -328,7 +330,7 @@ pub async fn remove(cell: &Keyspace, name: String, with_keys: bool) -> Result<()
         return Err(Error::Invalid("cell main has all other keys, and stays".into()));
     }
     let found = directory.iter().find(|cell| cell.name == name);
-    // Without a member there is nothing to ask: whoever says that keys may go is believed.
+    // Without a local member the cell cannot be inspected, so only `with_keys` allows removal.
     let member = found.and_then(|info| Some((info, cell.handle().of_cell(info.number)?)));
     match (&member, found) {
         (Some((info, handle)), _) => close(handle, info, with_keys).await?,
@@ -338,7 +340,8 @@ pub async fn remove(cell: &Keyspace, name: String, with_keys: bool) -> Result<()
     let removed = cell.agree(&Command::Cells(CellsChange::Remove(name))).await;
     match (removed, member) {
         (Ok(_), _) => Ok(()),
-        // It may be gone after all, or go yet: writes that it answered would be lost.
+        // The removal may have happened or may still happen, so reopening could lose acknowledged
+        // writes.
         (Err(why), _) if why.kind() == Kind::Unavailable => Err(Error::Closed(Box::new(why))),
         (Err(why), Some((_, handle))) => {
             set_closed(&handle, false).await?;
@@ -354,12 +357,12 @@ async fn set_closed(handle: &Handle, closed: bool) -> Result<()> {
     Ok(())
 }
 
-/// Closes a cell, so that no write is answered and then lost; opens it again if it has keys
-/// that are not to go.
+/// Closes a cell to writes, so that no acknowledged write is lost. Reopens it and fails if it has
+/// prepared transactions, or keys that must be kept.
 async fn close(handle: &Handle, cell: &CellInfo, with_keys: bool) -> Result<()> {
     set_closed(handle, true).await?;
     let published = handle.published();
-    // At addresses of its own it takes any key.
+    // Scan all keys, because the cell accepts any key on its dedicated ports.
     let all = KeyRange { key: Bytes::from_static(&[0]), end: Bytes::from_static(&[0]) };
     let why = if !published.parts().is_empty() {
         "transactions over several cells wait for a decision: try again".to_owned()

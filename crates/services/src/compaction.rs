@@ -1,4 +1,4 @@
-//! Compaction without being asked: history is kept for a time, or for a number of revisions.
+//! Auto-compaction, which retains history for a period or for a number of revisions.
 
 use crate::LeaderJob;
 use std::collections::{BTreeMap, VecDeque};
@@ -8,31 +8,31 @@ use synod_cell::Work;
 use synod_host::Handle;
 use synod_mvcc::Command;
 
-/// A time that is up is seen so soon.
+/// The polling interval.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Without a time revisions are looked at so often, s.
+/// The interval in seconds for revision-based compaction when no period is set.
 const REVISIONS_EVERY_S: u64 = 300;
 
-/// Which revision was the newest when, the oldest first.
+/// Samples of the latest revision over time, oldest first.
 type Past = VecDeque<(Instant, i64)>;
 
-/// Compacts each cell that this node leads: what is older than so many seconds, and what is more
-/// than so many revisions back.
+/// A leader job that compacts history older than the retention period or revision count.
 pub struct Compaction {
     seconds: u64,
     revisions: u64,
-    /// By cell. All members note it, so that a new leader goes on where the one before was.
+    /// Samples by cell. Every member records them, so that a new leader can continue without delay.
     past: Mutex<BTreeMap<u32, Past>>,
 }
 
 impl Compaction {
-    /// 0 switches either off; `None`: both are.
+    /// Creates the job. 0 disables a criterion. Returns `None` if both are disabled.
     pub fn new(seconds: u64, revisions: u64) -> Option<Compaction> {
         let past = Mutex::default();
         (seconds > 0 || revisions > 0).then_some(Compaction { seconds, revisions, past })
     }
 
-    /// Ten a period, so that history lasts one to 1.1 periods.
+    /// Returns the sampling interval: ten per period, so that history is retained for 1 to 1.1
+    /// periods.
     fn note_every(&self) -> Duration {
         let seconds = if self.seconds > 0 { self.seconds / 10 } else { REVISIONS_EVERY_S };
         Duration::from_secs(seconds.clamp(1, REVISIONS_EVERY_S))
@@ -42,7 +42,7 @@ impl Compaction {
         self.past.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The newest revision that is old enough; 0: none is.
+    /// Returns the newest revision outside the retention period, or 0 if there is none.
     fn old(&self, cell: u32) -> i64 {
         let period = Duration::from_secs(self.seconds);
         let old = |(at, revision): &(Instant, i64)| (at.elapsed() >= period).then_some(*revision);
@@ -78,7 +78,7 @@ impl LeaderJob for Compaction {
             return;
         }
         past.push_back((Instant::now(), cell.published().revision()));
-        // Of those that are old enough the newest is all that counts.
+        // Among samples outside the retention period, only the newest matters.
         let period = Duration::from_secs(self.seconds);
         while past.get(1).is_some_and(|(at, _)| at.elapsed() >= period) {
             past.pop_front();

@@ -1,4 +1,4 @@
-//! ZooKeeper's containers: the leader deletes those that have had children and have none.
+//! The leader job that deletes ZooKeeper container znodes after their last child is gone.
 
 use crate::LeaderJob;
 use bytes::Bytes;
@@ -11,9 +11,10 @@ use synod_mvcc::{
     every_container, had_children, znode_counts_key,
 };
 
-/// Between two looks. A container in use is empty for moments, and its next user should find it.
+/// The sweep interval. It is long because a container in use is often briefly empty, and should
+/// still exist for its next user.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// Containers that one command deletes, at most.
+/// Maximum containers deleted per command.
 const TOGETHER: usize = 200;
 
 pub(crate) struct Containers;
@@ -31,7 +32,7 @@ impl LeaderJob for Containers {
                 continue;
             }
             seen = published.revision();
-            // What cannot be read or written now is looked at again after the next change.
+            // Failed reads and writes are retried after the next change.
             let over = all_over(&published).unwrap_or_default();
             for some in over.chunks(TOGETHER) {
                 let clear = |path: &Bytes| vec![ZnodeOp::Clear { path: path.clone() }];
@@ -44,7 +45,7 @@ impl LeaderJob for Containers {
     }
 }
 
-/// The containers that have had children and have none.
+/// Returns the containers whose last child is gone.
 fn all_over(published: &Published<HostView>) -> Result<Vec<Bytes>, StoreError> {
     let read = |range: KeyRange, keys_only: bool| {
         let request = RangeRequest { range, keys_only, ..RangeRequest::default() };

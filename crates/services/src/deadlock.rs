@@ -1,4 +1,4 @@
-//! Who waits for whom, found in this node's copy of the sessions and the locks.
+//! Detects deadlocks in this node's replica of the sessions and locks.
 
 use crate::Result;
 use bytes::Bytes;
@@ -10,24 +10,24 @@ use synod_coord::{
 use synod_host::{Handle, HostView};
 use synod_mvcc::Published;
 
-/// Sessions that are looked at, and bytes of their records.
+/// Maximum number and total bytes of session records to examine.
 const SESSIONS_MAX: usize = 10_000;
 const SESSIONS_BYTES_MAX: usize = 16 << 20;
-/// A lock with more contenders than that is left out: who holds it takes long to say.
+/// Locks with more contenders are skipped, because finding their holders is slow.
 const CONTENDERS_MAX: usize = 1_000;
 
-/// A session that waits for ever.
+/// A deadlocked session.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Waits {
-    /// What its owner calls itself.
+    /// The waiting session's name.
     pub who: String,
-    /// The lock that it waits for; none if it waits until the other is over.
+    /// The awaited lock, or `None` if the wait is for the other session to end.
     pub lock: Option<Bytes>,
-    /// For whom it waits.
+    /// The awaited session's name.
     pub whom: String,
 }
 
-/// The sessions that hold a lock.
+/// Returns the sessions that hold a lock.
 fn sessions_with(published: &Published<HostView>, lock: &[u8]) -> Result<Vec<i64>> {
     let keys = prefix_range(&contenders(lock));
     let kvs = published.page(&keys, CONTENDERS_MAX + 1, SESSIONS_BYTES_MAX)?;
@@ -37,8 +37,8 @@ fn sessions_with(published: &Published<HostView>, lock: &[u8]) -> Result<Vec<i64
     Ok(holders(&read_queue(lock, kvs)).map(|holder| holder.kv.lease).collect())
 }
 
-/// Sessions that wait for each other in a circle, as far as this node knows: without a quorum, and
-/// perhaps a moment old.
+/// Returns a cycle of waiting sessions, if any. Reads the local replica without a quorum, so the
+/// result may be slightly stale.
 pub fn known_here(handle: &Handle) -> Result<Vec<Waits>> {
     let published = handle.published();
     let all = prefix_range(SESSIONS.as_bytes());

@@ -1,6 +1,6 @@
-//! Calls of Synod's own for ordinary users. A lock, a file or a service is made of keys that its
-//! user may not touch himself; so the call works with them in his place, as long as he has the
-//! rights that the call needs.
+//! Privilege delegation for Synod's own calls. Locks, files and services consist of keys that users
+//! may not access directly. A call accesses them on the user's behalf while the user has the
+//! permissions that the call requires.
 
 use crate::access::{Action, Need, Who, asked_by, asker, at_once, authorize};
 use crate::{Error, Keyspace, Kind, Result, session};
@@ -9,16 +9,16 @@ use std::sync::Arc;
 use synod_mvcc::{KeyRange, Right, Users};
 use tokio::sync::mpsc::{self, Receiver, Sender};
 
-/// Rights that a call needs, all of them.
+/// The permissions that a call requires.
 pub(crate) type Needs = Vec<(KeyRange, Right)>;
 
-/// Answers that come one after another; an error is the last.
+/// A response stream. An error ends it.
 pub type Answers<T> = Receiver<Result<T>>;
 
-/// Answers that wait for a client that is slow.
+/// Maximum responses buffered for a slow client.
 const ANSWERS_WAITING: usize = 16;
 
-/// What a call does for its user.
+/// The user that a call acts for, and the permissions that it requires.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Delegation {
     pub(crate) user: Arc<str>,
@@ -26,7 +26,7 @@ pub struct Delegation {
 }
 
 impl Delegation {
-    /// Refuses it if the user has not, or no longer, the rights that it needs.
+    /// Checks that the user still has the required permissions.
     pub(crate) fn permit(&self, users: &Users) -> Result<()> {
         authorize(users, Action::Call(Need::User))?;
         self.needs.iter().try_for_each(|(range, right)| {
@@ -51,15 +51,15 @@ fn not_own(e: Error) -> Error {
 }
 
 impl Keyspace {
-    /// Does a call's work with whatever keys it takes, if the user has these rights and the
-    /// session (0: none) is his.
+    /// Runs `work` with access to any key, provided the user has `needs` and owns `session` (0 for
+    /// none).
     pub(crate) async fn delegate<T>(
         &self,
         needs: Needs,
         session: i64,
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        // Room for it once, and not on each of the ways below.
+        // Box the future, so that each branch below does not reserve its own space for it.
         let work = Box::pin(work);
         let users = self.users();
         if !users.enabled {
@@ -78,7 +78,7 @@ impl Keyspace {
         let own = async {
             if session != 0 {
                 if session::known_here(self, session)?.is_none() {
-                    // It may have been opened at another member a moment ago.
+                    // The session may just have been opened through another member.
                     self.barrier().await?;
                 }
                 at_once(&asker, || self.permit_lease(session, Right::Write)).map_err(not_own)?;
@@ -88,8 +88,8 @@ impl Keyspace {
         asked_by(delegated, own).await
     }
 
-    /// The same for a call with many answers, which a task gives until it ends or the user has
-    /// lost a right.
+    /// Like [`Keyspace::delegate`], for a streaming call. A task produces responses until it
+    /// finishes or the user loses a permission.
     pub(crate) fn answers<T: Send + 'static, F>(
         &self,
         needs: Needs,
@@ -115,14 +115,14 @@ impl Keyspace {
         rx
     }
 
-    /// Returns when whoever the present task works for has lost a right that it needs.
+    /// Waits until the current caller loses a required permission.
     async fn withdrawn(&self) -> Error {
         let mut changes = self.changes();
         while changes.changed().await.is_ok() {
             let users = self.users();
             let refused = match asker().delegation {
                 Some(delegation) => delegation.permit(&users).err(),
-                // It may have begun when nobody had to say who asks.
+                // The call may have started before authentication was enabled.
                 None => authorize(&users, Action::Call(Need::User)).err(),
             };
             if let Some(refused) = refused {

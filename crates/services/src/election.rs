@@ -1,5 +1,5 @@
-//! Elections with priorities: candidates stand, and the best healthy one enters the
-//! office's queue when it is free.
+//! Leader election with priorities. The best healthy candidate enters the leader lock's queue when
+//! that lock is free.
 
 use crate::delegation::Answers;
 use crate::lock::{
@@ -17,18 +17,18 @@ use synod_coord::{
 use synod_mvcc::{Command, DeleteRequest, KeyRange, Op, PutRequest, RangeRequest};
 use tokio::sync::mpsc::Sender;
 
-/// Most candidates for one office.
+/// Maximum candidates per election.
 const CANDIDATES_MAX: i64 = 10_000;
 
-/// An office as a member has it at one revision.
+/// An election's queue and candidates, as this member sees them.
 pub(crate) struct Office {
     pub queue: Arc<Vec<Contender>>,
     pub candidates: Vec<Candidate>,
     pub revision: i64,
 }
 
-/// The queue is read first: a candidacy that is newer than it does no harm, since
-/// taking the office goes by the older revision.
+/// Reads an election, queue first. Newer candidacies are harmless, because taking leadership is
+/// conditional on the older revision.
 pub(crate) async fn office(cell: &Keyspace, name: &[u8]) -> Result<Office> {
     let (queue, revision) = read(cell, name).await?;
     let range = prefix_range(&candidates(name));
@@ -40,21 +40,21 @@ pub(crate) async fn office(cell: &Keyspace, name: &[u8]) -> Result<Office> {
 /// A session's candidacy.
 #[derive(Clone, Debug, Default)]
 pub struct Stand {
-    /// The election.
+    /// The election's name.
     pub name: Bytes,
-    /// The session that stands.
+    /// The candidate's session.
     pub session: i64,
-    /// The greatest wins.
+    /// The priority. The highest wins.
     pub priority: i64,
-    /// Who is not healthy is not chosen.
+    /// Whether the candidate is healthy. Only healthy candidates are elected.
     pub healthy: bool,
-    /// It wants the office even from a leader of a lower priority.
+    /// Whether to preempt a leader with a lower priority.
     pub preempts: bool,
-    /// Who stands, for people to read; empty: what the session is called.
+    /// A human-readable name. Defaults to the session's name.
     pub owner: String,
 }
 
-/// Stands for an office, or changes what is known of the candidate.
+/// Registers or updates a candidacy.
 pub async fn stand(cell: &Keyspace, r: Stand) -> Result<Stamp> {
     let (needs, session) = (to_take(&r.name), r.session);
     cell.delegate(needs, session, stand_any(cell, r)).await
@@ -78,20 +78,20 @@ async fn stand_any(cell: &Keyspace, r: Stand) -> Result<Stamp> {
     Ok(done.map_err(|e| e.over(r.session))?.1)
 }
 
-/// How a candidate wants an office.
+/// A candidate's request for leadership.
 #[derive(Clone, Debug, Default)]
 pub struct Campaign {
-    /// The election.
+    /// The election's name.
     pub name: Bytes,
     /// The candidate's session.
     pub session: i64,
-    /// What the leader's key shows.
+    /// The value to store in the leader's key.
     pub value: Bytes,
-    /// The client's number for this acquisition, by which a later call goes on with it; or 0.
+    /// The client's number for this acquisition, which lets a retry resume it, or 0.
     pub attempt: u64,
 }
 
-/// Waits until the office is this candidate's.
+/// Waits until this candidate is the leader.
 pub async fn campaign(cell: &Keyspace, r: Campaign) -> Result<Acquired> {
     let (needs, session) = (to_take(&r.name), r.session);
     cell.delegate(needs, session, campaign_any(cell, r)).await
@@ -117,7 +117,7 @@ async fn campaign_any(cell: &Keyspace, r: Campaign) -> Result<Acquired> {
     Ok(Acquired::by(cell, taken))
 }
 
-/// Returns when the office or its candidates have changed after a revision.
+/// Waits until the queue or the candidates may have changed after `revision`.
 pub(crate) async fn changed(cell: &Keyspace, name: &[u8], revision: i64) -> Result<()> {
     tokio::select! {
         news = cell.news(prefix_range(&contenders(name)), revision + 1, false) => news,
@@ -125,7 +125,7 @@ pub(crate) async fn changed(cell: &Keyspace, name: &[u8], revision: i64) -> Resu
     }
 }
 
-/// A leader changes what its key shows.
+/// Updates the leader's value.
 pub async fn proclaim(cell: &Keyspace, s: &Sequencer, value: Bytes) -> Result<Stamp> {
     check_name(cell, &s.name)?;
     cell.delegate(to_take(&s.name), s.session, proclaim_any(cell, s, value)).await
@@ -144,7 +144,7 @@ async fn proclaim_any(cell: &Keyspace, s: &Sequencer, value: Bytes) -> Result<St
     }
 }
 
-/// A leader gives its office back, and is no candidate for it any more.
+/// Releases leadership and ends the candidacy.
 pub async fn resign(cell: &Keyspace, s: &Sequencer) -> Result<Stamp> {
     check_name(cell, &s.name)?;
     cell.delegate(to_take(&s.name), s.session, give_back(cell, s, leave_office)).await
@@ -163,31 +163,31 @@ async fn withdraw_any(cell: &Keyspace, name: &[u8], session: i64) -> Result<Stam
     Ok(cell.agree(&delete).await?.1)
 }
 
-/// Who has an office.
+/// The leader of an election.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Leader {
     /// The session.
     pub session: i64,
     /// The fencing token.
     pub token: i64,
-    /// What its key shows.
+    /// The proclaimed value.
     pub value: Bytes,
-    /// Who it is, for people to read.
+    /// A human-readable name.
     pub owner: String,
-    /// Since when it leads: Unix time, ms.
+    /// The start of leadership, in Unix milliseconds.
     pub since_ms: u64,
 }
 
-/// What an observer sees of an office.
+/// An election's state, as reported to observers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Seen {
-    /// Who leads.
+    /// The current leader, if any.
     pub leader: Option<Leader>,
     /// The candidates, the best first.
     pub candidates: Vec<Candidate>,
 }
 
-/// Who leads and who stands, and again whenever that is different.
+/// Streams the leader and the candidates, initially and after each change.
 pub fn observe(cell: &Keyspace, name: Bytes) -> Result<Answers<(Seen, Stamp)>> {
     check_name(cell, &name)?;
     let needs = to_see(&name);

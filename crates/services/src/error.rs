@@ -1,5 +1,5 @@
-//! Why something was not done: for callers a kind, for people the words. Those that etcd's clients
-//! know are etcd's.
+//! Service errors, each with a status code and a message. Errors that etcd clients recognize use
+//! etcd's exact text.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -11,67 +11,67 @@ use synod_mvcc::{
     CELLS_MAX, CellsError, Error as StateError, Outcome, StoreError, TxnProblem, UsersError,
 };
 
-/// Why something was not done. [`fmt::Display`] has the words that clients are told.
+/// The error of a service call. [`fmt::Display`] produces the message sent to clients.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Error {
-    /// The cell did not agree on it, or its state refused it.
+    /// The cell failed to commit the request, or its state machine rejected it.
     Cell(RequestError),
     /// The store failed: the node is about to stop.
     Store(StoreError),
-    /// A transaction cannot be meant so.
+    /// The transaction is invalid.
     Problem(TxnProblem),
-    /// This member is a learner, which answers only what concerns itself.
+    /// This member is a learner and does not serve the request.
     Learner,
-    /// The command is longer than a request may be.
+    /// The command exceeds the request size limit.
     TooLarge,
-    /// This node's member of a cell, by its name, is starting.
+    /// This node's member of the named cell is still starting.
     Starting(String),
-    /// Nobody is known to have asked.
+    /// The request is anonymous.
     Nobody,
-    /// Whoever asks may not.
+    /// Permission denied.
     Denied,
-    /// The same, and what he lacks.
+    /// Permission denied, with the missing permission.
     Lacks(String),
-    /// There is no such session: it ended or never was.
+    /// The session has ended or never existed.
     NoSession(i64),
-    /// The session of a place in a queue ended while its call waited.
+    /// The session ended while its call was waiting in a queue.
     Expired,
-    /// The lock is not held by this sequencer any more.
+    /// The sequencer no longer holds the lock.
     Stale(Sequencer),
     /// Somebody else holds the lock.
     Held(String),
-    /// The request cannot be meant so.
+    /// The request is invalid.
     Invalid(String),
-    /// What it names is not there.
+    /// The resource does not exist.
     Missing(String),
-    /// What it would make is there.
+    /// The resource already exists.
     Exists(String),
-    /// Something has to change first.
+    /// A precondition failed.
     Precondition(String),
     /// A limit is reached.
     Exhausted(String),
-    /// Ask again.
+    /// A transient failure. Retry.
     Unavailable(String),
-    /// Its time was up.
+    /// The request timed out.
     TimedOut(String),
-    /// What stands in the keyspace is damaged.
+    /// Stored data is corrupt.
     Damaged(String),
-    /// etcd's words, which its clients compare.
+    /// An error with etcd's exact message, which clients match on.
     Etcd(Kind, &'static str),
-    /// A transaction lies in several cells, by their names.
+    /// A transaction spans the named cells.
     SeveralCells(String),
-    /// This failed, and a cell takes no writes until it is removed.
+    /// Removing a cell failed with this error. The cell rejects writes until it is removed.
     Closed(Box<Error>),
     /// A bug, or a machine without entropy.
     Internal(String),
 }
 
-/// The node stops.
+/// The node is shutting down.
 pub(crate) const STOPPED: Error = Error::Cell(RequestError::Stopped);
-/// The rights that a command was checked against are not those of now.
+/// Permissions have changed since the command was authorized.
 pub(crate) const STALE_USERS: RequestError =
     RequestError::Failed(Failure::State(StateError::Users(UsersError::Stale)));
-/// A transaction over several cells holds the keys.
+/// A cross-cell transaction has locked the keys.
 pub(crate) const LOCKED: RequestError = RequestError::Failed(Failure::State(StateError::Locked));
 
 type Told = (Kind, Cow<'static, str>);
@@ -85,17 +85,17 @@ fn ours(kind: Kind, words: impl fmt::Display) -> Told {
 }
 
 impl Error {
-    /// What a caller can do about it.
+    /// Returns the status code.
     pub fn kind(&self) -> Kind {
         self.told().0
     }
 
-    /// The state answered a command with the outcome of another.
+    /// Creates the error for an outcome that does not match its command.
     pub(crate) fn unexpected(outcome: &Outcome) -> Error {
         Error::Internal(format!("the state answered with something else: {outcome:?}"))
     }
 
-    /// What is bound to a session that is over fails for that reason.
+    /// Maps a not-found error to [`Error::NoSession`], for an operation attached to `session`.
     pub(crate) fn over(self, session: i64) -> Error {
         if self.kind() == Kind::NotFound { Error::NoSession(session) } else { self }
     }

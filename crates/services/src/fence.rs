@@ -1,4 +1,4 @@
-//! Writes that are done only while their sender holds a lock.
+//! Fenced writes, which succeed only while the sender holds a lock.
 
 use crate::lock::{place_of, to_see};
 use crate::{Error, Keyspace, Result, Stamp};
@@ -6,12 +6,12 @@ use synod_coord::{Sequencer, fenced};
 use synod_mvcc::{Op, OpResult, Outcome, check_txn};
 
 impl Keyspace {
-    /// Whether the holder of a sequencer holds its lock in another mode: that is no
-    /// sequencer of it. What the transaction compares does not tell, and never changes.
+    /// Rejects a sequencer whose queue entry is gone or has a different mode. The fencing
+    /// transaction cannot compare the mode, but the mode never changes.
     pub(crate) async fn check_mode(&self, sequencer: &Sequencer) -> Result<()> {
         let (mut found, _) = place_of(self, sequencer).await?;
         if found.is_none() {
-            // This member may be behind what the others agreed on.
+            // This member may be lagging.
             self.barrier().await?;
             found = place_of(self, sequencer).await?.0;
         }
@@ -21,12 +21,11 @@ impl Keyspace {
         }
     }
 
-    /// Does one operation if the sequencer is good when it is agreed on, and
-    /// otherwise nothing.
+    /// Applies an operation only if the sequencer is valid at commit time.
     pub(crate) async fn run_fenced(&self, s: &Sequencer, op: Op) -> Result<(Outcome, Stamp)> {
         self.delegate(to_see(&s.name), 0, self.check_mode(s)).await?;
         let txn = fenced(s, op);
-        // One level deeper than what was checked.
+        // Revalidate, because fencing adds a nesting level.
         check_txn(&txn, usize::MAX)?;
         let (result, at) = self.run(txn).await?;
         if !result.succeeded {

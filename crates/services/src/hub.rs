@@ -1,5 +1,5 @@
-//! Those that follow a cell's revisions ([`Watches`] decides who hears of what), and the task that
-//! hands the revisions on.
+//! The watch hub of a cell, and the task that feeds it new revisions. [`Watches`] matches events to
+//! watches.
 
 use std::marker::PhantomData;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -10,35 +10,35 @@ use tokio::sync::Notify;
 struct State<Q> {
     watches: Watches<Q>,
     next_key: WatchKey,
-    /// Watches that there are, here or not.
+    /// The number of open watches, whether joined or not.
     alive: usize,
 }
 
-/// Followers with queues `Q`, which are told by an `S`.
+/// A hub that delivers events to queues of type `Q` through the sink `S`.
 pub struct Hub<Q, S> {
     handle: Handle,
     state: Mutex<State<Q>>,
-    /// Told when the first watch joins.
+    /// Wakes the dispatch task when a watch joins.
     joined: Notify,
     sink: PhantomData<fn() -> S>,
 }
 
-/// Numbers for the metrics.
+/// A hub's metrics.
 #[derive(Clone, Copy, Default)]
 pub struct HubCounts {
-    /// Watches.
+    /// Open watches.
     pub watches: usize,
-    /// Those of them that read history.
+    /// Watches that are catching up from history.
     pub behind: usize,
-    /// How often a watch fell behind.
+    /// The number of times that a watch fell behind.
     pub fell_behind: u64,
 }
 
 impl<Q, S: Sink<Q> + Default> Hub<Q, S> {
-    /// Nobody follows yet. [`Hub::run`] hands revisions on.
+    /// Creates an empty hub. [`Hub::run`] dispatches the revisions.
     pub fn new(handle: Handle) -> Arc<Hub<Q, S>> {
         let watches = Watches::new(handle.feed().newest());
-        // One stream can have watches of several cells.
+        // Make keys unique across cells, because one stream can watch several.
         let next_key = WatchKey::from(handle.cell()) << 40;
         let state = Mutex::new(State { watches, next_key, alive: 0 });
         Arc::new(Hub { handle, state, joined: Notify::new(), sink: PhantomData })
@@ -48,8 +48,8 @@ impl<Q, S: Sink<Q> + Default> Hub<Q, S> {
         self.state.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// Follows the feed for as long as the node runs. While nobody watches it sleeps, so that
-    /// writes do not wake it for nothing.
+    /// Dispatches revisions until the node stops. Sleeps while there are no watches, so that writes
+    /// do not wake it needlessly.
     pub async fn run(self: Arc<Self>) {
         let mut news = self.handle.feed().subscribe();
         loop {
@@ -69,7 +69,7 @@ impl<Q, S: Sink<Q> + Default> Hub<Q, S> {
         watches.tell(feed.since(watches.position()), feed.newest(), &mut S::default());
     }
 
-    /// A number for a new watch, to be given back by one [`Hub::leave`].
+    /// Allocates a key for a new watch. Release it with exactly one [`Hub::leave`].
     pub fn new_key(&self) -> WatchKey {
         let mut state = self.lock();
         state.alive += 1;
@@ -77,8 +77,8 @@ impl<Q, S: Sink<Q> + Default> Hub<Q, S> {
         state.next_key
     }
 
-    /// Lets a watch in that has everything before `follower.next`. It is given back when it is too
-    /// far behind: then it has to read history first.
+    /// Adds a watch that has received everything before `follower.next`. Returns the watch as an
+    /// error if it is too far behind and must read history first.
     pub fn join(&self, key: WatchKey, follower: Follower<Q>) -> Result<(), Follower<Q>> {
         let mut state = self.lock();
         let feed = self.handle.feed();
@@ -89,27 +89,27 @@ impl<Q, S: Sink<Q> + Default> Hub<Q, S> {
         Ok(())
     }
 
-    /// Forgets a watch.
+    /// Removes a watch.
     pub fn leave(&self, key: WatchKey) {
         let mut state = self.lock();
         state.alive = state.alive.saturating_sub(1);
         state.watches.leave(key);
     }
 
-    /// Has `note` queue the revision up to which all of these were told everything, behind all
-    /// that they were told. False: some are not here or start in the future, or it would not.
+    /// Calls `note` to queue a progress notification behind all events of these watches. Returns
+    /// `false` if a watch has not joined or starts in the future, or if `note` fails.
     pub fn progress(&self, keys: &[WatchKey], note: impl FnOnce(i64) -> bool) -> bool {
         let mut state = self.lock();
         state.watches.skip_to(self.handle.feed().newest());
         state.watches.progress(keys).is_some_and(note)
     }
 
-    /// The revision up to which this watch has everything, if it is here.
+    /// Returns the revision up to which a joined watch has received everything.
     pub fn progress_of(&self, key: WatchKey) -> Option<i64> {
         self.lock().watches.progress(&[key])
     }
 
-    /// Numbers for the metrics.
+    /// Returns the hub's metrics.
     pub fn counts(&self) -> HubCounts {
         let state = self.lock();
         HubCounts {

@@ -1,4 +1,4 @@
-//! A cell, as whoever uses its keys has it.
+//! The client-facing handle to a cell.
 
 use crate::containers::Containers;
 use crate::error::{LOCKED, STALE_USERS};
@@ -20,43 +20,43 @@ use synod_mvcc::{Command, FIRST_CELL, Outcome, TxnRequest, TxnResult, Users};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
-/// How long a call waits for a transaction that holds its keys.
+/// The timeout for keys locked by a cross-cell transaction.
 pub const LOCKED_WITHIN: Duration = Duration::from_secs(5);
-/// How often the directory of cells and the users are looked at.
+/// The polling interval for changes to the cell directory and users.
 const CHANGES_EVERY: Duration = Duration::from_millis(200);
-/// How often the leader is looked at, for whoever wants to be told of another.
+/// The polling interval for leader changes.
 const LEADER_EVERY: Duration = Duration::from_millis(100);
-/// Long reads that run at a time.
+/// Maximum number of concurrent large reads.
 const LONG_READS: usize = 2;
 
-/// Between two looks whether a lock is gone: short at first.
+/// Returns the backoff before rechecking a lock, which grows with the time already waited.
 pub fn pause(waited: Duration) -> Duration {
     (waited / 4).clamp(Duration::from_micros(500), Duration::from_millis(20))
 }
 
-/// Which member answered, and as of when.
+/// A response header, which identifies the responding member and its revision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Stamp {
-    /// The cluster.
+    /// The cluster ID.
     pub cluster: u64,
-    /// The member.
+    /// The member ID.
     pub member: u64,
     /// The state's revision.
     pub revision: i64,
-    /// The ballot.
+    /// The term (ballot).
     pub term: u64,
 }
 
-/// A cell's keys, with all that this node does for their users. Cheap to clone.
+/// A cell's keys and the services that this node provides on them. Cheap to clone.
 #[derive(Clone)]
 pub struct Keyspace(Arc<Inner>);
 
 struct Inner {
     handle: Handle,
-    /// The first cell's, which has the users.
+    /// The first cell, which stores the users.
     first: Handle,
     request_bytes_max: usize,
-    /// The other cells, once somebody asked.
+    /// The other cells, created on first use.
     others: RwLock<BTreeMap<u32, Keyspace>>,
     waiters: Arc<Waiters>,
     renewals: Renewals,
@@ -65,23 +65,23 @@ struct Inner {
     silences: Arc<SilenceMetrics>,
     leadership: watch::Receiver<(u64, u64)>,
     long_reads: Arc<Semaphore>,
-    /// Changes when the directory of cells or the users do.
+    /// Signals changes to the cell directory or users.
     changes: watch::Receiver<u64>,
     jobs: Arc<LeaderJobs>,
     sealer: Sealer,
-    /// Its own work, which ends with it.
+    /// Background tasks, aborted on drop.
     _tasks: JoinSet<()>,
 }
 
 impl Keyspace {
-    /// The first cell's, whose commands may be so long. Call it within a runtime: its tasks run
-    /// there, the work of leaders among them.
+    /// Creates the first cell's keyspace, with a size limit for commands. Call it within a runtime,
+    /// on which it spawns its background tasks and leader jobs.
     pub fn new(handle: Handle, request_bytes_max: usize) -> Keyspace {
         let sealer = Sealer::new(handle.clone(), MasterKeys::default());
         Keyspace::with_sealer(handle, request_bytes_max, sealer)
     }
 
-    /// The same for a node that may have master keys.
+    /// Like [`Keyspace::new`], for a node that may have master keys.
     pub fn with_sealer(handle: Handle, request_bytes_max: usize, sealer: Sealer) -> Keyspace {
         let silences = Arc::<SilenceMetrics>::default();
         let jobs = Arc::new(LeaderJobs::new(handle.clone()));
@@ -123,13 +123,13 @@ impl Keyspace {
         }))
     }
 
-    /// The member of this node in a cell.
+    /// Returns this node's member of a cell.
     pub fn handle_of(&self, number: u32) -> Result<Handle> {
         let name = || self.handle().published().cells().name(number).to_owned();
         self.handle().of_cell(number).ok_or_else(|| Error::Starting(name()))
     }
 
-    /// Another cell, of which this node has a member.
+    /// Returns the keyspace of another cell that has a member on this node.
     pub fn of_cell(&self, number: u32) -> Result<Keyspace> {
         let handle = self.handle_of(number)?;
         let others = self.0.others.read().unwrap_or_else(|e| e.into_inner());
@@ -142,38 +142,37 @@ impl Keyspace {
             (first.clone(), silences.clone(), changes.clone(), jobs.clone(), sealer.clone());
         let cell = Keyspace::of(handle, self.0.request_bytes_max, shared, JoinSet::new());
         let mut others = self.0.others.write().unwrap_or_else(|e| e.into_inner());
-        // Those of cells that went end here.
+        // Drop the keyspaces of removed cells.
         others.retain(|number, _| self.0.handle.of_cell(*number).is_some());
         Ok(others.entry(number).or_insert(cell).clone())
     }
 
-    /// This node's member of the cell.
+    /// Returns this node's member of the cell.
     pub fn handle(&self) -> &Handle {
         &self.0.handle
     }
 
-    /// Seals and opens secrets.
+    /// Returns the sealer, which encrypts and decrypts secrets.
     pub fn sealer(&self) -> &Sealer {
         &self.0.sealer
     }
 
-    /// Users and roles, which all cells share.
+    /// Returns the users and roles, which all cells share.
     pub fn users(&self) -> Arc<Users> {
         self.0.first.published().users().clone()
     }
 
-    /// This node's member of the first cell.
+    /// Returns this node's member of the first cell.
     pub(crate) fn first(&self) -> &Handle {
         &self.0.first
     }
 
-    /// Whether this cell's own state has the users.
+    /// Returns whether this cell stores the users.
     pub(crate) fn has_users(&self) -> bool {
         self.0.handle.cell() == FIRST_CELL
     }
 
-    /// Waits until this node knows the users as well as this cell does, which may have heard of a
-    /// change before.
+    /// Waits until this node's users have caught up with the user revision that this cell has seen.
     pub(crate) async fn learn_users(&self) -> Result<()> {
         let heard = || self.0.handle.published().users().revision;
         if self.has_users() || heard() <= self.users().revision {
@@ -182,12 +181,12 @@ impl Keyspace {
         Ok(self.0.first.barrier().await?)
     }
 
-    /// Tells when a range may lie in another cell than before, or somebody may have lost a right.
+    /// Returns a channel that signals changes to key routing or permissions.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.0.changes.clone()
     }
 
-    /// Ballot and leader (0: none is known), and how they change.
+    /// Returns a channel with the current term and leader ID (0 if unknown).
     pub(crate) fn leadership(&self) -> watch::Receiver<(u64, u64)> {
         self.0.leadership.clone()
     }
@@ -200,48 +199,48 @@ impl Keyspace {
         &self.0.renewals
     }
 
-    /// The queues of locks that are being read.
+    /// Returns the in-flight reads of lock queues.
     pub(crate) fn readings(&self) -> &Readings {
         &self.0.readings
     }
 
-    /// The places of long reads.
+    /// Returns the semaphore that limits large reads.
     pub(crate) fn long_reads(&self) -> &Arc<Semaphore> {
         &self.0.long_reads
     }
 
-    /// What is counted of files.
+    /// Returns the file metrics.
     pub fn file_metrics(&self) -> &FileMetrics {
         &self.0.files
     }
 
-    /// What is counted of silent instances.
+    /// Returns the metrics of silent instances.
     pub fn silence_metrics(&self) -> &SilenceMetrics {
         &self.0.silences
     }
 
-    /// The work that this node does where it leads.
+    /// Returns this node's leader jobs.
     pub fn jobs(&self) -> &LeaderJobs {
         &self.0.jobs
     }
 
-    /// This member's answer as of a revision.
+    /// Returns a response header for this revision and term.
     pub fn stamp(&self, revision: i64, term: u64) -> Stamp {
         let (cluster, member) = (self.0.handle.cluster_id(), self.0.handle.id().0);
         Stamp { cluster, member, revision, term }
     }
 
-    /// That as of now.
+    /// Returns a response header for the current revision.
     pub fn stamp_now(&self) -> Stamp {
         self.stamp(self.0.handle.published().revision(), self.0.handle.term())
     }
 
-    /// A learner serves serializable reads and status only.
+    /// Fails on a learner, which serves only serializable reads and status.
     pub fn refuse_on_learner(&self) -> Result<()> {
         if self.0.handle.is_learner() { Err(Error::Learner) } else { Ok(()) }
     }
 
-    /// Has a command agreed on, if whoever asks may do it; gives its outcome.
+    /// Authorizes and commits a command, and returns its outcome.
     pub async fn agree(&self, command: &Command) -> Result<(Outcome, Stamp)> {
         let permit = |users: &Users| match users.enabled {
             true => self.permit_command(users, command),
@@ -250,9 +249,9 @@ impl Keyspace {
         self.agree_within(command, self.0.request_bytes_max, permit).await
     }
 
-    /// The same for a part of this node whose users have rights of its own, which hold also while access
-    /// to keys is not checked: `permit` looks whether they have them, and looks again if users change
-    /// meanwhile.
+    /// Like [`Keyspace::agree`], for a subsystem with its own permissions, which apply even with
+    /// authentication disabled. `permit` checks them, and runs again if users change in the
+    /// meantime.
     pub async fn agree_if(
         &self,
         command: &Command,
@@ -274,7 +273,7 @@ impl Keyspace {
         }
         let mut done = self.propose(encoded).await;
         if done.as_ref().is_err_and(|why| *why == STALE_USERS) {
-            // Users have changed since: ask for what they may now.
+            // Users have changed, so authorize again.
             self.learn_users().await?;
             done = self.propose(self.checked(command, &permit)?).await;
         }
@@ -283,7 +282,7 @@ impl Keyspace {
         Ok((outcome, self.stamp(revision, term)))
     }
 
-    /// Proposes it again as long as a transaction over several cells holds its keys.
+    /// Proposes a command, retrying while a cross-cell transaction locks its keys.
     async fn propose(&self, command: Bytes) -> Result<(Outcome, i64, u64), RequestError> {
         let begun = Instant::now();
         loop {
@@ -296,7 +295,7 @@ impl Keyspace {
         }
     }
 
-    /// Runs a transaction whose outcome must be one.
+    /// Commits a transaction and returns its result.
     pub(crate) async fn run(&self, txn: TxnRequest) -> Result<(TxnResult, Stamp)> {
         match self.agree(&Command::Txn(txn)).await? {
             (Outcome::Txn(result), at) => Ok((result, at)),
@@ -305,11 +304,11 @@ impl Keyspace {
     }
 }
 
-/// What all cells of a node share: the first's member, what is counted of silences, changes of the
-/// directory and of users, the work of leaders, and the sealer.
+/// The state shared by all cells of a node: the first cell's member, silence metrics, the change
+/// channel, leader jobs and the sealer.
 type Shared = (Handle, Arc<SilenceMetrics>, watch::Receiver<u64>, Arc<LeaderJobs>, Sealer);
 
-/// Counts the changes of the directory, and of users and their rights.
+/// Polls the cell directory and users, and counts their changes.
 async fn follow_changes(first: Handle, changes: watch::Sender<u64>) {
     let look = || {
         let published = first.published();
@@ -326,7 +325,7 @@ async fn follow_changes(first: Handle, changes: watch::Sender<u64>) {
     }
 }
 
-/// Follows who leads, until nobody listens: ballot and leader (0: none is known).
+/// Polls the term and leader ID (0 if unknown) until all receivers are dropped.
 fn follow_leader(handle: Handle) -> watch::Receiver<(u64, u64)> {
     let now = move || (handle.term(), handle.leader().map_or(0, |l| l.0));
     let (tx, rx) = watch::channel(now());

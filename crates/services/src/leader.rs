@@ -1,5 +1,5 @@
-//! The work that only the leader of a cell does: begun when this member leads, ended when it does
-//! not, and counted.
+//! Background jobs that run only on a cell's leader. They start and stop with leadership, and
+//! export metrics.
 
 use crate::Task;
 use std::collections::BTreeMap;
@@ -9,35 +9,35 @@ use synod_host::Handle;
 use synod_metrics::{Counter, Gauge};
 use tokio::task::JoinSet;
 
-/// Between two looks who leads.
+/// The polling interval for leadership.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Work of leaders.
+/// A background job that runs on a cell's leader.
 pub trait LeaderJob: Send + Sync + 'static {
-    /// What the metrics call it.
+    /// The job's name in metrics.
     const NAME: &'static str;
 
-    /// Only the first cell's leader does it.
+    /// Whether the job runs only in the first cell.
     const FIRST_CELL_ONLY: bool = false;
 
-    /// Does it in a cell for as long as this member leads there by one ballot: then it is dropped,
-    /// whatever it waits for. If it returns or panics before, it is begun again.
+    /// Runs the job in a cell. The future is dropped when this member's term as leader ends, and
+    /// restarted if it returns or panics earlier.
     fn lead(self: Arc<Self>, cell: Handle) -> impl Future<Output = ()> + Send;
 
-    /// Looks at a cell often, whoever leads: what a new leader has to know from before.
+    /// Runs periodically on every member, to collect state that a new leader will need.
     fn follow(&self, _cell: &Handle) {}
 }
 
-/// What is counted of a job.
+/// A job's metrics.
 #[derive(Default)]
 pub struct JobCounts {
-    /// Cells where this member does it now.
+    /// The number of cells in which the job runs on this member.
     pub running: Gauge,
-    /// Times that it was begun here.
+    /// The number of times that the job started on this member.
     pub begun: Counter,
 }
 
-/// All such work of a node.
+/// All leader jobs of a node.
 pub struct LeaderJobs {
     first: Handle,
     counts: Mutex<BTreeMap<&'static str, Arc<JobCounts>>>,
@@ -45,12 +45,11 @@ pub struct LeaderJobs {
 }
 
 impl LeaderJobs {
-    /// For the cells of this member's node.
     pub(crate) fn new(first: Handle) -> LeaderJobs {
         LeaderJobs { first, counts: Mutex::default(), tasks: Mutex::default() }
     }
 
-    /// Has this node do a job wherever it leads. Call it within a runtime.
+    /// Registers a job for every cell that this node leads. Call it within a runtime.
     pub fn add<J: LeaderJob>(&self, job: J) {
         let counts = Arc::<JobCounts>::default();
         let mut all = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
@@ -59,14 +58,14 @@ impl LeaderJobs {
         tasks.spawn(look_after(self.first.clone(), Arc::new(job), counts));
     }
 
-    /// What is counted of each, by its name.
+    /// Returns each job's metrics, by name.
     pub fn counts(&self) -> BTreeMap<&'static str, Arc<JobCounts>> {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
 async fn look_after<J: LeaderJob>(first: Handle, job: Arc<J>, counts: Arc<JobCounts>) {
-    // By cell: the ballot by which this member leads, and the work.
+    // By cell: the term in which this member leads, and the running job.
     let mut led: BTreeMap<u32, (u64, Task)> = BTreeMap::new();
     loop {
         let cells = if J::FIRST_CELL_ONLY { vec![first.clone()] } else { first.of_all_cells() };

@@ -1,6 +1,5 @@
-//! Leases. Renewals are agreed on like writes (so a new leader knows of them),
-//! but all that wait at this member share one command; and who has time to wait
-//! does, so that there are few of them.
+//! Leases. Renewals are replicated like writes, so a new leader knows of them. To keep them cheap,
+//! each member batches its pending renewals into one command, and delays those with time to spare.
 
 use crate::access::{spawn_own, unaudited};
 use crate::error::STOPPED;
@@ -12,12 +11,12 @@ use synod_mvcc::{Command, Error as StateError, LEASE_TTL_MAX, Outcome, Right};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-/// Which part of its time to live a session's renewal may wait for others.
+/// The batching delay of a session's renewal is its TTL divided by this.
 const PATIENCE_PART: u32 = 50;
-/// And for how long at most.
+/// The maximum batching delay.
 const PATIENCE_MAX: Duration = Duration::from_millis(250);
 
-/// For how long the renewal of a session that lives so long may wait for others.
+/// Returns the batching delay for a session with this TTL.
 pub(crate) fn patience(ttl_s: i64) -> Duration {
     let ttl = Duration::from_secs(ttl_s.clamp(0, 3_600) as u64);
     (ttl / PATIENCE_PART).min(PATIENCE_MAX)
@@ -28,17 +27,17 @@ type Answer = oneshot::Sender<Result<i64>>;
 #[derive(Default)]
 struct Waiting {
     leases: Vec<(i64, Answer)>,
-    /// When the first of them has waited long enough.
+    /// The earliest deadline in the batch.
     until: Option<Instant>,
-    /// Somebody proposes them.
+    /// Whether a task is proposing batches.
     running: bool,
 }
 
-/// Renewals that wait for the one in flight, and for others.
+/// The pending batch of renewals.
 #[derive(Default)]
 pub(crate) struct Renewals {
     waiting: Mutex<Waiting>,
-    /// One came that cannot wait as long as those before.
+    /// Signals that the batch's deadline has moved earlier.
     sooner: Notify,
 }
 
@@ -47,8 +46,7 @@ impl Renewals {
         self.waiting.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// Takes all that wait once the first of them has waited long enough; `None` if
-    /// there are none.
+    /// Waits for the batch's deadline and takes the batch. Returns `None` if it is empty.
     async fn take(&self) -> Option<Vec<(i64, Answer)>> {
         loop {
             let until = {
@@ -73,15 +71,15 @@ impl Renewals {
 /// A lease that was granted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Granted {
-    /// Its number.
+    /// The lease ID.
     pub id: i64,
-    /// Its time to live, seconds.
+    /// The TTL in seconds.
     pub ttl_s: i64,
-    /// When.
+    /// The response header.
     pub at: Stamp,
 }
 
-/// Grants a lease of this number; 0: of any.
+/// Grants a lease with this ID, or with a random ID for 0.
 pub async fn grant(cell: &Keyspace, id: i64, ttl_s: i64) -> Result<Granted> {
     if ttl_s > LEASE_TTL_MAX {
         return Err(StateError::LeaseTtlTooLarge.into());
@@ -92,26 +90,26 @@ pub async fn grant(cell: &Keyspace, id: i64, ttl_s: i64) -> Result<Granted> {
         match cell.agree(&command).await {
             Ok((Outcome::LeaseGranted(ttl_s), at)) => return Ok(Granted { id: number, ttl_s, at }),
             Ok((other, _)) => return Err(Error::unexpected(&other)),
-            // A drawn number that was taken: draw again.
+            // The random ID was taken, so pick another.
             Err(e) if id == 0 && e == Error::from(StateError::LeaseExists) => {}
             Err(e) => return Err(e),
         }
     }
 }
 
-/// Ends a lease, and the keys that hang on it.
+/// Revokes a lease and deletes its keys.
 pub async fn revoke(cell: &Keyspace, id: i64) -> Result<Stamp> {
     Ok(cell.agree(&Command::LeaseRevoke { id }).await?.1)
 }
 
-/// Renews a lease; the time to live granted, or 0 if there is no such lease.
+/// Renews a lease. Returns the granted TTL, or 0 if the lease does not exist.
 pub async fn renew(cell: &Keyspace, id: i64) -> Result<i64> {
     let [ttl] = renew_together(cell, [id], Duration::ZERO).await?;
     Ok(ttl)
 }
 
-/// Renews leases by one command, so that they count from the same moment; the
-/// command may wait so long for others.
+/// Renews leases in one command, so that they restart at the same moment. `patience` is the maximum
+/// batching delay.
 pub(crate) async fn renew_together<const N: usize>(
     cell: &Keyspace,
     ids: [i64; N],
@@ -135,7 +133,7 @@ pub(crate) async fn renew_together<const N: usize>(
     };
     if begin {
         let cell = cell.clone();
-        // For all of them: each was allowed above.
+        // Run as the member, since each renewal was already authorized.
         spawn_own(async move { renew_all(&cell).await });
     }
     let mut ttls = [0; N];
@@ -145,7 +143,7 @@ pub(crate) async fn renew_together<const N: usize>(
     Ok(ttls)
 }
 
-/// One command after another, each for all that waited.
+/// Proposes one batch after another until no renewals are pending.
 async fn renew_all(cell: &Keyspace) {
     while let Some(waiting) = cell.renewals().take().await {
         let mut ids: Vec<i64> = waiting.iter().map(|(id, _)| *id).collect();
@@ -154,7 +152,7 @@ async fn renew_all(cell: &Keyspace) {
         let answer = cell.agree(&Command::LeaseRenew { ids, clock: 0 }).await;
         for (id, tx) in waiting {
             let result = match &answer {
-                // In the order that they were named in.
+                // The results follow the order of the sorted IDs.
                 Ok((Outcome::LeaseRenewed(ttls), _)) => {
                     let found = ttls.binary_search_by_key(&id, |(id, _)| *id);
                     Ok(found.map_or(0, |at| ttls[at].1))
@@ -167,18 +165,18 @@ async fn renew_all(cell: &Keyspace) {
     }
 }
 
-/// A lease as it stands.
+/// The current state of a lease.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Lease {
-    /// What is left of its time to live, seconds.
+    /// The remaining TTL in seconds.
     pub left_s: i64,
-    /// Its time to live, seconds.
+    /// The granted TTL in seconds.
     pub ttl_s: i64,
-    /// The keys that hang on it, if they were asked for.
+    /// The attached keys, if requested.
     pub keys: Vec<Bytes>,
 }
 
-/// Looks at a lease; `None`: there is none.
+/// Returns a lease's state, or `None` if it does not exist.
 pub async fn look(cell: &Keyspace, id: i64, with_keys: bool) -> Result<(Option<Lease>, Stamp)> {
     cell.barrier().await?;
     if with_keys {
@@ -193,8 +191,8 @@ pub async fn look(cell: &Keyspace, id: i64, with_keys: bool) -> Result<(Option<L
     Ok((Some(Lease { left_s, ttl_s, keys }), at))
 }
 
-/// The numbers of the leases, for whoever may read the keys of all. Sessions of others are left out:
-/// most clusters have some of their own.
+/// Returns the lease IDs, provided the caller may read all their keys. Other users' sessions are
+/// skipped instead of failing the call, because most clusters have internal ones.
 pub async fn list(cell: &Keyspace) -> Result<(Vec<i64>, Stamp)> {
     cell.barrier().await?;
     let published = cell.handle().published();

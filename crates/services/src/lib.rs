@@ -1,16 +1,17 @@
-//! What a server does for its users: sessions, locks, elections, small files and the registry of
-//! services, by the rules of [`synod_coord`]; and changes of members, cells and users.
+//! The server's protocol-independent services: sessions, locks, elections, small files and the
+//! service registry, following the rules of [`synod_coord`], and the administration of members,
+//! cells and users.
 //!
-//! **Why a crate**: an API translates for its clients and calls these functions; so do monitoring and
-//! the console.
+//! **Why a crate**: each API translates its clients' requests into calls of these functions.
+//! Monitoring and the console call them too.
 //!
-//! **How it is used**: a [`Keyspace`] is a cell as a user has it. Each module is a subsystem, with
-//! functions that take one. All is done for whoever the present task works for ([`access`]).
+//! **Usage**: a [`Keyspace`] is the client-facing handle to a cell. Each module is a subsystem
+//! whose functions take one. Every call runs on behalf of the current task's caller ([`access`]).
 //!
 //! **Invariants**
-//! - What somebody may is looked up where his keys are known, and again with each step.
-//! - A client's own write comes by [`Keyspace::write`], which leaves reserved keys alone.
-//! - Only the leader does a [`LeaderJob`], and no longer than it leads.
+//! - Permissions are checked where the keys are known, and again at each step.
+//! - Client writes go through [`Keyspace::write`], which protects reserved keys.
+//! - A [`LeaderJob`] runs only on the leader, and stops when leadership ends.
 //!
 //! **Must not know**: protobuf, HTTP, the APIs.
 
@@ -64,15 +65,15 @@ pub use write::Credentials;
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::task::JoinHandle;
 
-/// What a call gives.
+/// The result of a service call.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Unix time, ms.
+/// Returns the Unix time in milliseconds.
 pub(crate) fn unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64)
 }
 
-/// A task that ends with what it serves.
+/// A task that is aborted on drop.
 pub(crate) struct Task(pub JoinHandle<()>);
 
 impl Drop for Task {

@@ -1,4 +1,4 @@
-//! Locks that can be proven to be held.
+//! Locks with sequencers that prove ownership.
 
 use crate::access::spawn;
 use crate::delegation::Needs;
@@ -14,15 +14,15 @@ use synod_coord::{
 };
 use synod_mvcc::{KeyRange, KeyValue, Right, TxnRequest};
 
-/// Longest name of a lock, bytes.
+/// Maximum length of a lock name, in bytes.
 const NAME_BYTES_MAX: usize = 1_024;
-/// Longest name of who asks, bytes.
+/// Maximum length of an owner name, in bytes.
 const OWNER_BYTES_MAX: usize = 256;
 
-/// Most candidates whose claims are looked up.
+/// Maximum candidates whose claims are looked up.
 const CANDIDATES_TOLD: usize = 100;
 
-/// Whether a lock can be called so.
+/// Validates a lock name.
 pub(crate) fn check_name(cell: &Keyspace, name: &[u8]) -> Result<()> {
     let range = KeyRange { key: Bytes::copy_from_slice(name), ..KeyRange::default() };
     if let Some(other) = crate::cells::of_range(cell, &range)? {
@@ -40,7 +40,7 @@ pub(crate) fn check_name(cell: &Keyspace, name: &[u8]) -> Result<()> {
     not_reserved(name)
 }
 
-/// That neither a lock's name nor a key in its queue is among what Synod itself keeps.
+/// Rejects a lock name or queue key that is reserved for Synod.
 pub(crate) fn not_reserved(name: &[u8]) -> Result<()> {
     match is_reserved(name) {
         true => Err(Error::Invalid("names below synod/ are Synod's own".into())),
@@ -62,50 +62,50 @@ pub(crate) fn check_owner(owner: &str) -> Result<()> {
     }
 }
 
-/// What whoever takes part in the queue of a lock needs.
+/// Returns the permissions for acquiring a lock.
 pub(crate) fn to_take(name: &[u8]) -> Needs {
     vec![(keys_of_lock(name), Right::Write)]
 }
 
-/// What whoever looks at it needs.
+/// Returns the permissions for inspecting a lock.
 pub(crate) fn to_see(name: &[u8]) -> Needs {
     vec![(keys_of_lock(name), Right::Read)]
 }
 
-/// How a lock is wanted.
+/// A request to acquire a lock.
 #[derive(Clone, Debug, Default)]
 pub struct Acquire {
     /// The lock's name.
     pub name: Bytes,
-    /// For which session.
+    /// The acquiring session.
     pub session: i64,
-    /// Alone, or with others.
+    /// Exclusive or shared.
     pub mode: Mode,
-    /// Only if it is free.
+    /// Whether to fail instead of waiting.
     pub only_try: bool,
-    /// How long it is waited for, ms; 0: for ever.
+    /// The timeout in milliseconds, or 0 to wait indefinitely.
     pub wait_ms: u64,
-    /// The client's number for this acquisition, by which a later call goes on with it; or 0.
+    /// The client's number for this acquisition, which lets a retry resume it, or 0.
     pub attempt: u64,
-    /// Who asks, for people to read; empty: what the session is called.
+    /// A human-readable name. Defaults to the session's name.
     pub owner: String,
-    /// What a candidate of an election shows in its key instead of its claim.
+    /// For an election, the value to store in the key instead of the claim.
     pub value: Bytes,
 }
 
 /// A lock that was acquired.
 #[derive(Clone, Debug)]
 pub struct Acquired {
-    /// What proves it.
+    /// The proof of ownership.
     pub sequencer: Sequencer,
-    /// The key in its queue.
+    /// The holder's key in the queue.
     pub key: Bytes,
-    /// As of when.
+    /// The response header.
     pub at: Stamp,
 }
 
 impl Acquired {
-    /// The place holds, and stays.
+    /// Keeps the granted queue entry and builds the response.
     pub(crate) fn by(cell: &Keyspace, taken: Taken) -> Acquired {
         Acquired { sequencer: taken.steps.sequencer(), at: cell.stamp_now(), key: taken.keep() }
     }
@@ -138,8 +138,8 @@ async fn acquire_any(cell: &Keyspace, r: Acquire) -> Result<Acquired> {
     let taken = Taken::enter(cell, place, Way::Lock).await;
     let mut taken = taken.map_err(|e| e.over(session))?;
     if let Err(e) = wait_within(cell, &mut taken, r.only_try, r.wait_ms).await {
-        // The client's next call for it finds the place, if it can make one: while nothing can be
-        // agreed on, nobody loses a place by waiting at the wrong member.
+        // Keep the entry if a retry can resume it, so that a client does not lose its position
+        // because its member lost the quorum.
         if e.kind() == Kind::Unavailable && r.attempt != 0 {
             taken.steps.keep();
         }
@@ -158,11 +158,11 @@ async fn acquire_any(cell: &Keyspace, r: Acquire) -> Result<Acquired> {
     Ok(Acquired::by(cell, taken))
 }
 
-/// Whoever only tries a lock that is held writes nothing.
+/// Fails a try-lock on a held lock without writing anything.
 async fn look_first(cell: &Keyspace, name: &[u8], session: i64, mode: Mode) -> Result<()> {
     cell.barrier().await?;
     let (queue, _) = read(cell, name).await?;
-    // It may be an earlier try of the same call.
+    // The session's entry may be from an earlier attempt of the same call.
     let own = key_of(name, session);
     if queue.iter().any(|c| c.kv.key == own) || would_hold(&queue, mode) {
         return Ok(());
@@ -170,7 +170,7 @@ async fn look_first(cell: &Keyspace, name: &[u8], session: i64, mode: Mode) -> R
     Err(Error::Held(held_by(name, &queue)))
 }
 
-/// Waits as long as was asked for.
+/// Waits for the lock until the requested timeout.
 async fn wait_within(
     cell: &Keyspace,
     taken: &mut Taken,
@@ -181,7 +181,7 @@ async fn wait_within(
     let turn = async {
         match taken.turn(!only_try).await {
             Err(Error::Expired) => {
-                // The session's end took the place, or else another call did.
+                // Either the session ended or another call withdrew the entry.
                 session::known(cell, session).await?;
                 Err(Error::Unavailable("another call gave the place up; ask again".into()))
             }
@@ -204,13 +204,13 @@ async fn wait_within(
     })
 }
 
-/// Gives a lock back, by what proves that it is held.
+/// Releases the lock that a sequencer holds.
 pub async fn release(cell: &Keyspace, s: &Sequencer) -> Result<Stamp> {
     check_name(cell, &s.name)?;
     cell.delegate(to_take(&s.name), s.session, give_back(cell, s, leave)).await
 }
 
-/// Gives back what this sequencer holds, by a transaction on its place.
+/// Releases a sequencer's queue entry with the transaction that `by` builds.
 pub(crate) async fn give_back(
     cell: &Keyspace,
     s: &Sequencer,
@@ -223,14 +223,14 @@ pub(crate) async fn give_back(
         Err(e) => return Err(e),
     };
     let (name, claim) = (s.name.clone(), Claim::default());
-    // As a candidate's: its claim goes too, if it has one.
+    // Treat it as a candidate's entry, so that any separate claim is deleted too.
     let value = Some(Bytes::new());
     let place = Place { name, session: s.session, guard, claim, value };
     let (left, at) = cell.run(by(&place, s.token)).await?;
     if left.succeeded { Ok(at) } else { Err(Error::Stale(s.clone())) }
 }
 
-/// Whether a sequencer is good.
+/// Returns whether a sequencer is valid.
 pub async fn check(cell: &Keyspace, s: &Sequencer) -> Result<(bool, Stamp)> {
     check_name(cell, &s.name)?;
     cell.delegate(to_see(&s.name), 0, check_any(cell, s)).await
@@ -241,9 +241,9 @@ async fn check_any(cell: &Keyspace, s: &Sequencer) -> Result<(bool, Stamp)> {
     let (found, at) = place_of(cell, s).await?;
     let good = match found {
         Some(claim) if claim.mode() != s.mode => false,
-        // Once it was granted it is held as long as the key is there.
+        // A granted lock is held as long as its key exists.
         Some(claim) if claim.held_ms > 0 => true,
-        // The note of that may be on its way.
+        // The grant may not have been recorded yet.
         Some(_) => {
             let (queue, _) = read(cell, &s.name).await?;
             standing(&queue, &key_of(&s.name, s.session), s.token) == Standing::Holds
@@ -253,8 +253,8 @@ async fn check_any(cell: &Keyspace, s: &Sequencer) -> Result<(bool, Stamp)> {
     Ok((good, at))
 }
 
-/// What the place of this sequencer claims, as this member has it; `None`: it is gone,
-/// or this member has not heard of it.
+/// Returns the claim of a sequencer's queue entry, or `None` if the entry is gone or has not
+/// reached this member.
 pub(crate) async fn place_of(cell: &Keyspace, s: &Sequencer) -> Result<(Option<Claim>, Stamp)> {
     let (found, at) = cell.read_one(key_of(&s.name, s.session)).await?;
     let mine = |kv: &KeyValue| kv.create_revision == s.token && kv.lease == s.session;
@@ -267,7 +267,7 @@ pub(crate) async fn place_of(cell: &Keyspace, s: &Sequencer) -> Result<(Option<C
     Ok(((!guards).then_some(claim), at))
 }
 
-/// The key of a candidate shows its value: what it claims stands elsewhere.
+/// Loads candidates' claims, which are stored separately because their queue keys hold values.
 pub(crate) async fn read_claims(
     cell: &Keyspace,
     name: &[u8],
@@ -276,27 +276,27 @@ pub(crate) async fn read_claims(
     let candidates = queue.iter_mut().filter(|c| c.claim.asked_ms == 0 && c.kv.lease != 0);
     for c in candidates.take(CANDIDATES_TOLD) {
         let (found, _) = cell.read_one(claim_key(name, c.kv.lease)).await?;
-        // Bound to the same session, or it is somebody else's writing.
+        // Ignore a key that is not attached to the same session.
         let own = found.filter(|kv| kv.lease == c.kv.lease);
         c.claim = own.map_or_else(Claim::default, |kv| Claim::decode(&kv.value));
     }
     Ok(())
 }
 
-/// A lock's queue, for people.
+/// A description of a lock's queue.
 #[derive(Clone, Debug)]
 pub struct Described {
-    /// Who holds it: one, or several that share it.
+    /// The exclusive holder or the shared holders.
     pub holders: Vec<Contender>,
-    /// Who waits.
+    /// The waiting contenders.
     pub waiters: Vec<Contender>,
-    /// What keeps it closed after a session was lost.
+    /// The guards that enforce the lock-delay of lost sessions.
     pub delays: Vec<Contender>,
-    /// As of when.
+    /// The response header.
     pub at: Stamp,
 }
 
-/// Says who holds a lock, and who waits for it.
+/// Returns a lock's holders and waiters.
 pub async fn describe(cell: &Keyspace, name: &[u8]) -> Result<Described> {
     cell.delegate(to_see(name), 0, describe_any(cell, name)).await
 }
@@ -318,7 +318,7 @@ async fn describe_any(cell: &Keyspace, name: &[u8]) -> Result<Described> {
     })
 }
 
-/// Why a lock is not free.
+/// Explains why a lock is unavailable.
 fn held_by(name: &[u8], queue: &[Contender]) -> String {
     let name = String::from_utf8_lossy(name);
     let first = holders(queue).next();
@@ -340,7 +340,7 @@ fn held_by(name: &[u8], queue: &[Contender]) -> String {
     }
 }
 
-/// Who a contender is, for people: its claim says it, or else a candidate's value.
+/// Returns a contender's display name, from its claim or else from a candidate's value.
 pub fn owner(c: &Contender) -> String {
     let value = std::str::from_utf8(&c.kv.value).unwrap_or_default();
     match c.claim.asked_ms {

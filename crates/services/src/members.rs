@@ -1,4 +1,4 @@
-//! Who belongs to the cluster, and how that changes.
+//! Cluster membership changes.
 
 use crate::access::spawn_own;
 use crate::{Error, Keyspace, Kind, Result, audit};
@@ -11,11 +11,11 @@ use synod_consensus::{Change, Refusal};
 use synod_host::RequestError;
 use synod_mvcc::{Command, MemberInfo, TxnRequest};
 
-/// Most learners at once, as in etcd: each costs the leader a copy of the log.
+/// Maximum number of learners, as in etcd. Each costs the leader a copy of the log.
 const LEARNERS_MAX: usize = 1;
-/// How long a change waits for the one before it.
+/// The timeout for a previous change to finish.
 const CHANGE_WAITS: Duration = Duration::from_secs(5);
-/// The longest time between two attempts to promote a member that shall vote.
+/// The maximum backoff between attempts at automatic promotion.
 const PROMOTE_EVERY: Duration = Duration::from_millis(500);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
@@ -26,8 +26,8 @@ const URLS_EXIST: Error =
 const TOO_MANY_LEARNERS: Error =
     Error::Etcd(Kind::FailedPrecondition, "etcdserver: too many learner members in cluster");
 
-/// Adds a member that other members reach at these URLs; gives its number. One that `learns` has no
-/// vote until it is promoted.
+/// Adds a member with these peer URLs and returns its ID. With `learns`, it is a learner until
+/// promoted.
 pub async fn add(cell: &Keyspace, peer_urls: Vec<String>, learns: bool) -> Result<NodeId> {
     cell.barrier().await?;
     check_urls(cell, &peer_urls, None)?;
@@ -36,9 +36,8 @@ pub async fn add(cell: &Keyspace, peer_urls: Vec<String>, learns: bool) -> Resul
     let life = getrandom::u64().map_err(|e| Error::Internal(format!("no entropy: {e}")))?;
     let id = NodeId(hash64(&[peer_urls.join(",").as_bytes(), &life.to_le_bytes()]).max(1));
     let mut add = Change::default();
-    // The new quorum counts from the moment that it is proposed. Beside a single voter it
-    // would wait for a member that cannot start before the change is agreed on: so that
-    // one learns first.
+    // The new quorum applies as soon as it is proposed. A single voter would wait for a member that
+    // cannot start until the change commits, so add that member as a learner first.
     let learns_first = !learns && membership.voters.len() == 1;
     if learns || learns_first {
         check_added(cell, &membership.voters, id, true)?;
@@ -68,17 +67,17 @@ pub async fn remove(cell: &Keyspace, id: u64) -> Result<()> {
     change(cell, remove, vec![Command::MemberRemove(member.id)]).await
 }
 
-/// Changes where other members reach one.
+/// Changes a member's peer URLs.
 pub async fn update(cell: &Keyspace, id: u64, peer_urls: Vec<String>) -> Result<()> {
     cell.barrier().await?;
     let known = member(cell, id)?;
     check_urls(cell, &peer_urls, Some(known.id))?;
     cell.agree(&Command::MemberUpdate(MemberInfo { peer_urls, ..known })).await?;
-    // It may have been removed meanwhile.
+    // The member may have been removed in the meantime.
     member(cell, id).map(drop)
 }
 
-/// Gives a learner a vote.
+/// Promotes a learner to a voter.
 pub async fn promote(cell: &Keyspace, id: u64) -> Result<()> {
     cell.barrier().await?;
     let member = member(cell, id)?;
@@ -97,8 +96,8 @@ pub async fn promote(cell: &Keyspace, id: u64) -> Result<()> {
     change(cell, promote, vec![Command::MemberSet(member)]).await
 }
 
-/// Has a change of the members agreed on, and waits until it counts. One that
-/// is under way is waited for.
+/// Commits a membership change and waits until it takes effect. Waits first for any change in
+/// progress.
 async fn change(cell: &Keyspace, change: Change, commands: Vec<Command>) -> Result<()> {
     let (method, ids) = match &change {
         Change { remove, .. } if !remove.is_empty() => ("MemberRemove", remove),
@@ -131,15 +130,16 @@ async fn change_now(cell: &Keyspace, change: &Change, commands: Vec<Command>) ->
     Ok(())
 }
 
-/// Until a quorum of the new voters knows that they count alone, the old ones
-/// are needed as well: whoever stops some of them as soon as a change is
-/// answered would leave a cell without a leader. An entry that is agreed on
-/// after the change brings that knowledge, on every protocol. The change itself
-/// stands, whatever becomes of that entry.
+/// Commits an empty entry after a change of voters.
+///
+/// The old voters are still needed until a quorum of the new ones knows that the change is
+/// complete, so stopping them right after the response could leave the cell leaderless. In every
+/// protocol, a later committed entry spreads that knowledge. The change stands even if this entry
+/// fails.
 async fn settle(cell: &Keyspace, change: &Change) {
     let voters_stay =
         change.promote.is_empty() && change.add_voters.is_empty() && change.remove.is_empty();
-    // A member that is removed can ask for nothing more.
+    // A removed member can no longer propose.
     if voters_stay || change.remove.contains(&cell.handle().id()) {
         return;
     }
@@ -174,7 +174,7 @@ fn check_urls(cell: &Keyspace, urls: &[String], but: Option<NodeId>) -> Result<(
     if taken { Err(URLS_EXIST) } else { Ok(()) }
 }
 
-/// Would the voters that have started be a quorum of these?
+/// Checks that the started voters form a quorum of `voters`.
 fn check_started(cell: &Keyspace, voters: &BTreeSet<NodeId>) -> Result<()> {
     let published = cell.handle().published();
     let started =
@@ -183,14 +183,14 @@ fn check_started(cell: &Keyspace, voters: &BTreeSet<NodeId>) -> Result<()> {
     if count > voters.len() / 2 { Ok(()) } else { Err(Refusal::BadChange.into()) }
 }
 
-/// How many of these does this member reach, itself included?
+/// Counts the voters that this member can reach, including itself.
 fn count_connected(cell: &Keyspace, voters: &BTreeSet<NodeId>) -> usize {
     let (own, connected) = (cell.handle().id(), cell.handle().connected());
     voters.iter().filter(|id| **id == own || connected.contains(id)).count()
 }
 
-/// A member may be added when the voters that take part would be a quorum of one more; a voter, if those
-/// that have started are one, too.
+/// Checks that the connected voters would form a quorum of the enlarged cluster. When adding a
+/// voter, the started voters must too.
 fn check_added(
     cell: &Keyspace,
     now: &BTreeSet<NodeId>,
@@ -206,7 +206,7 @@ fn check_added(
     if is_healthy { Ok(()) } else { Err(Refusal::NotReady.into()) }
 }
 
-/// Members that were added here as voters, and still learn.
+/// Returns the members that were added through this node as voters but are still learners.
 fn to_promote() -> MutexGuard<'static, BTreeSet<NodeId>> {
     static ALL: Mutex<BTreeSet<NodeId>> = Mutex::new(BTreeSet::new());
     ALL.lock().unwrap_or_else(PoisonError::into_inner)
@@ -216,7 +216,8 @@ fn has_started(cell: &Keyspace, id: NodeId) -> bool {
     member(cell, id.0).is_ok_and(|member| !member.client_urls.is_empty())
 }
 
-/// For others such a member is a voter: without it the cluster is not healthy, and once it runs it is.
+/// Waits for pending automatic promotions. Clients consider such a member a voter, so the cluster
+/// counts as unhealthy until it runs.
 async fn until_promoted(cell: &Keyspace) -> Result<()> {
     let begun = Instant::now();
     loop {
@@ -230,7 +231,7 @@ async fn until_promoted(cell: &Keyspace) -> Result<()> {
     }
 }
 
-/// Makes a learner a voter once it is in sync, unless it goes before that.
+/// Promotes a learner in the background once it is in sync, unless it is removed first.
 fn promote_later(cell: &Keyspace, id: NodeId) {
     let cell = cell.clone();
     to_promote().insert(id);
@@ -246,7 +247,7 @@ fn promote_later(cell: &Keyspace, id: NodeId) {
                 Ok(()) => {
                     tracing::info!(member = %id, "a member that was added as a voter is one now")
                 }
-                // Not in sync yet, or no leader: until it is.
+                // Not in sync yet, or no leader: retry with exponential backoff.
                 Err(_) => pause = PROMOTE_EVERY.min(2 * pause),
             }
         }
@@ -254,8 +255,8 @@ fn promote_later(cell: &Keyspace, id: NodeId) {
     });
 }
 
-/// A voter may be removed when those that stay and have started are a
-/// quorum, and, unless it is down itself, those that are up are one too.
+/// Checks that the remaining started voters form a quorum. Unless the removed voter is down, the
+/// remaining connected voters must too.
 fn check_removed(cell: &Keyspace, now: &BTreeSet<NodeId>, id: NodeId) -> Result<()> {
     let mut voters = now.clone();
     if !voters.remove(&id) {

@@ -1,4 +1,4 @@
-//! What the services of a cell, and the cells of a node, show on the page of metrics.
+//! The metrics of a node's services and cells.
 
 use crate::Keyspace;
 use crate::login::Login;
@@ -6,7 +6,7 @@ use synod_host::Handle;
 use synod_metrics::{Family, Page, counter, gauge};
 use synod_mvcc::FIRST_CELL;
 
-/// The families.
+/// The metric families.
 pub const METRICS: &[Family] = &[
     gauge(
         "synod_leases",
@@ -45,7 +45,8 @@ pub const METRICS: &[Family] = &[
 ];
 
 impl Keyspace {
-    /// Writes all of them. `login` is where its users log in, and the first cell has this quota.
+    /// Writes all metric families. `login` supplies the password metrics, and `quota_bytes` is the
+    /// first cell's quota.
     pub fn show(&self, page: &mut Page, login: &Login, quota_bytes: u64) {
         page.describe(METRICS);
         page.number("synod_leases", self.handle().published().lease_count());
@@ -71,10 +72,10 @@ impl Keyspace {
 
     fn show_cells(&self, page: &mut Page, quota_bytes: u64) {
         let all = self.handle().of_all_cells();
-        // Only the first cell knows the others.
+        // Only the first cell has the directory.
         let first = all.first().unwrap_or(self.handle()).published();
         let directory = first.cells();
-        // One that was removed a moment ago has no name any more.
+        // Skip a just-removed cell, which no longer has a name.
         let known =
             |cell: &&Handle| cell.cell() == FIRST_CELL || directory.get(cell.cell()).is_some();
         let mut family = |name: &str, value: &dyn Fn(&Handle) -> u64| {

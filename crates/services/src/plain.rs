@@ -1,6 +1,6 @@
-//! Locks and elections as etcd has them: a key in a queue, with any lease. The owner is the key
-//! with the lowest create revision under the name; everybody else waits for the one before. The
-//! owner of an election leads, and its key holds its value.
+//! etcd-compatible locks and elections, where each contender has a queue key with any lease. The
+//! key with the lowest create revision under the name is the owner, and each other contender waits
+//! for its predecessor. An election's owner is the leader, and its key holds its value.
 
 use crate::access::spawn;
 use crate::delegation::{Answers, Needs};
@@ -15,29 +15,29 @@ use synod_coord::{Claim, Place, Way, contenders, governing, holders, prefix_rang
 use synod_mvcc::{Command, CompareTarget, DeleteRequest, KeyValue, Right, TxnProblem};
 use tokio::sync::mpsc::Sender;
 
-/// Time to live of the lease that a call without one gets.
+/// The TTL of the lease created for a call that has none.
 const LEASE_TTL_S: i64 = 60;
 
 const NO_LEADER: Error = Error::Etcd(Kind::Unknown, "election: no leader");
 const NOT_LEADER: Error = Error::Etcd(Kind::Unknown, "election: not leader");
 
-/// A leader's key, by which it proves that it leads.
+/// A leader's proof of leadership.
 #[derive(Clone, Debug)]
 pub struct LeaderKey {
     /// The key.
     pub key: Bytes,
-    /// The revision that made it.
+    /// The key's create revision.
     pub revision: i64,
-    /// The lease that it hangs on.
+    /// The key's lease.
     pub lease: i64,
 }
 
-/// What whoever writes a leader's key needs.
+/// Returns the permissions for writing a leader's key.
 fn to_write(key: &Bytes) -> Needs {
     vec![(governing(&one(key.clone())).into_owned(), Right::Write)]
 }
 
-/// [`Keyspace::delegate`] for clients that compare words.
+/// Like [`Keyspace::delegate`], but reports denials with etcd's exact message.
 async fn delegate<T>(
     cell: &Keyspace,
     needs: Needs,
@@ -48,8 +48,7 @@ async fn delegate<T>(
     done.map_err(|e| if e.kind() == Kind::PermissionDenied { Error::Denied } else { e })
 }
 
-/// Enters the queue under `name` with a value, as etcd's clients do; a lease
-/// has one place in it.
+/// Enters the queue under `name` with a value, as etcd clients do. Each lease has one entry.
 async fn contend(cell: &Keyspace, name: &[u8], lease: i64, value: Bytes) -> Result<Taken> {
     not_reserved(name)?;
     let mut session = lease;
@@ -73,7 +72,7 @@ async fn contend(cell: &Keyspace, name: &[u8], lease: i64, value: Bytes) -> Resu
     Ok(taken)
 }
 
-/// Waits for a lock; gives the key that holds it.
+/// Waits for a lock and returns the key that holds it.
 pub async fn lock(cell: &Keyspace, name: &[u8], lease: i64) -> Result<Bytes> {
     let lock = async {
         let mut taken = contend(cell, name, lease, Bytes::new()).await?;
@@ -83,13 +82,13 @@ pub async fn lock(cell: &Keyspace, name: &[u8], lease: i64) -> Result<Bytes> {
     delegate(cell, to_take(name), lease, lock).await
 }
 
-/// Gives a lock back, by its key.
+/// Releases a lock by its key.
 pub async fn unlock(cell: &Keyspace, key: &Bytes) -> Result<Stamp> {
     if key.is_empty() {
         return Err(TxnProblem::EmptyKey.into());
     }
     not_reserved(key)?;
-    // No plain write: the key may be that of an office.
+    // Bypass `Keyspace::write`, because the key may belong to a reserved leader lock.
     let key = DeleteRequest { range: one(key.clone()), prev_kv: false };
     Ok(cell.agree(&Command::Delete(key)).await?.1)
 }
@@ -109,7 +108,7 @@ pub async fn campaign(cell: &Keyspace, name: &[u8], lease: i64, value: Bytes) ->
     delegate(cell, to_take(name), lease, campaign).await
 }
 
-/// A leader changes its value.
+/// Updates the leader's value.
 pub async fn proclaim(cell: &Keyspace, leader: &LeaderKey, value: Bytes) -> Result<Stamp> {
     let set = set_value(cell, leader, value);
     delegate(cell, to_write(&leader.key), leader.lease, set).await
@@ -124,7 +123,7 @@ async fn set_value(cell: &Keyspace, leader: &LeaderKey, value: Bytes) -> Result<
     if result.succeeded { Ok(at) } else { Err(NOT_LEADER) }
 }
 
-/// Ends a leadership, if it is still that of this key.
+/// Resigns leadership, if this key still holds it.
 pub async fn resign(cell: &Keyspace, leader: &LeaderKey) -> Result<Stamp> {
     not_reserved(&leader.key)?;
     let leads = vec![is(leader.key.clone(), CompareTarget::Create(leader.revision))];
@@ -133,13 +132,13 @@ pub async fn resign(cell: &Keyspace, leader: &LeaderKey) -> Result<Stamp> {
     Ok(at)
 }
 
-/// The leader's pair.
+/// Returns the leader's pair.
 pub async fn leader(cell: &Keyspace, name: &[u8]) -> Result<(KeyValue, Stamp)> {
     let (head, at) = delegate(cell, to_see(name), 0, head(cell, name)).await?;
     Ok((head.ok_or(NO_LEADER)?, at))
 }
 
-/// The head of the queue under `name`.
+/// Returns the head of the queue under `name`.
 async fn head(cell: &Keyspace, name: &[u8]) -> Result<(Option<KeyValue>, Stamp)> {
     not_reserved(name)?;
     cell.handle().barrier().await?;
@@ -148,7 +147,7 @@ async fn head(cell: &Keyspace, name: &[u8]) -> Result<(Option<KeyValue>, Stamp)>
     Ok((first, cell.stamp(revision, cell.handle().term())))
 }
 
-/// The leader's pair, and again whenever it is another.
+/// Streams the leader's pair, initially and after each change.
 pub fn observe(cell: &Keyspace, name: Bytes) -> Answers<(KeyValue, Stamp)> {
     let needs = to_see(&name);
     cell.answers(needs, 0, |cell, tx| async move { tell_leaders(&cell, &name, &tx).await })

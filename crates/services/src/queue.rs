@@ -1,5 +1,5 @@
-//! Places in queues: what etcd's locks and elections and Synod's own share. The steps are those of
-//! [`synod_coord::Acquisition`]; here they meet the keyspace.
+//! Drives a [`synod_coord::Acquisition`] against the keyspace, for both etcd's and Synod's locks
+//! and elections.
 
 use crate::access::{spawn, spawn_own};
 use crate::election::{changed, office};
@@ -12,8 +12,8 @@ use std::time::Duration;
 use synod_coord::{Acquisition, Place, Step, Way, is_ahead};
 use synod_mvcc::{KeyRange, TxnRequest};
 
-/// A place in a queue, or the way to it. It is given up again when the call ends before it is kept
-/// (the client went away).
+/// A pending or granted queue entry. Dropping it before [`Taken::keep`] withdraws the entry, for
+/// example when the client disconnects.
 pub(crate) struct Taken {
     cell: Keyspace,
     pub steps: Acquisition,
@@ -22,14 +22,14 @@ pub(crate) struct Taken {
 }
 
 impl Taken {
-    /// Enters the queue, or finds the place that the session has already.
+    /// Enters the queue, or finds the session's existing entry.
     pub async fn enter(cell: &Keyspace, place: Place, way: Way) -> Result<Taken> {
         let steps = Acquisition::new(place, way);
         Taken { cell: cell.clone(), steps, own_lease: None }.run().await
     }
 
-    /// Has all agreed on that can be done at once. Runs to its end even if the caller does not wait
-    /// for it: what is given up must know what it wrote.
+    /// Commits all transactions that are ready. Runs to completion even if the caller is cancelled,
+    /// because a withdrawal must know what was written.
     pub async fn run(mut self) -> Result<Taken> {
         if !matches!(self.steps.step, Step::Run(_)) {
             return Ok(self);
@@ -44,9 +44,9 @@ impl Taken {
         running.await.map_err(|_| STOPPED)?
     }
 
-    /// Waits until the place holds, or something has to be agreed on for that; unless `waits`, no
-    /// longer than to see that it does not hold. What is older than a place can only vanish, so this
-    /// member's own state will do, once the place is in it.
+    /// Waits until the lock is held or a transaction must run. Without `waits`, returns as soon as
+    /// the entry is blocked. Older entries can only disappear, so local state suffices once it
+    /// includes this entry.
     pub async fn turn(&mut self, waits: bool) -> Result<()> {
         loop {
             let (cell, name) = (&self.cell, &self.steps.place.name);
@@ -60,7 +60,8 @@ impl Taken {
                 Step::Look(_) => {}
                 _ => return self.may_go_on(),
             }
-            // The queue goes before the next wait: thousands of waiters must not keep one each.
+            // Drop the queue before waiting again, so that thousands of waiters do not each retain
+            // a copy.
             if self.steps.way() == Way::Office {
                 let office = office(cell, name).await?;
                 self.steps.saw(&office.queue, &office.candidates, office.revision, unix_ms());
@@ -71,7 +72,7 @@ impl Taken {
         }
     }
 
-    /// The whole queue is read again only when the one ahead is gone, or the place itself.
+    /// Waits until the predecessor or this entry is gone, without rereading the whole queue.
     async fn until_gone(&self, ahead: &Bytes, mut revision: i64) -> Result<()> {
         let (range, token) = (KeyRange { key: ahead.clone(), end: Bytes::new() }, self.steps.token);
         loop {
@@ -101,13 +102,13 @@ impl Taken {
         }
     }
 
-    /// The key stays: its owner has what it wanted.
+    /// Keeps the entry beyond this call and returns its key.
     pub fn keep(mut self) -> Bytes {
         self.steps.keep();
         self.steps.place.key()
     }
 
-    /// Gives the place up, if this call took it, and waits until that is agreed on.
+    /// Withdraws the entry if this call owns it, and waits for the commit.
     pub async fn give_up(mut self) -> Result<()> {
         if let Some(txn) = self.steps.withdrawal() {
             self.cell.run(txn).await?;
@@ -125,8 +126,8 @@ impl Drop for Taken {
     }
 }
 
-/// Clients go away just when the cluster hangs: a place is given up as soon as that
-/// can be agreed on. It does nothing if the place is gone or another's by then.
+/// Retries a withdrawal with exponential backoff, because clients tend to disconnect exactly when
+/// the cluster is unavailable. Does nothing if the entry is gone or another call has resumed it.
 async fn withdraw_at_last(cell: Keyspace, txn: TxnRequest) {
     let mut pause = Duration::from_millis(100);
     loop {

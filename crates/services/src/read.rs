@@ -12,33 +12,34 @@ use synod_mvcc::{
 };
 use tokio::sync::Semaphore;
 
-/// Ranges of more pairs than this are read on another thread.
+/// Ranges with more pairs are read on a blocking thread.
 const INLINE_MAX: usize = 1_000;
-/// And so are those of more bytes.
+/// Ranges with more bytes are read on a blocking thread.
 const INLINE_BYTES_MAX: usize = 256 << 10;
 
 impl Keyspace {
-    /// Waits until this member has all that was agreed on before.
+    /// Waits until this member has applied everything committed before the call.
     pub async fn barrier(&self) -> Result<()> {
         self.refuse_on_learner()?;
         self.handle().barrier().await?;
         self.learn_users().await
     }
 
-    /// Reads what is published here, if whoever asks may.
+    /// Authorizes a read and serves it from this member's state.
     pub async fn read(&self, request: RangeRequest) -> Result<(RangeResult, Stamp)> {
         let published = self.handle().published();
         self.read_as(published, request, |result, at| (result, at)).await
     }
 
-    /// The pair of one key, and as of when.
+    /// Reads a single key.
     pub(crate) async fn read_one(&self, key: Bytes) -> Result<(Option<KeyValue>, Stamp)> {
         let range = KeyRange { key, end: Bytes::new() };
         let (found, at) = self.read(RangeRequest { range, ..RangeRequest::default() }).await?;
         Ok((found.kvs.into_iter().next(), at))
     }
 
-    /// Reads a state and makes something of it; if that is much, on a thread for it.
+    /// Reads from `published` and converts the result with `make`. Large reads run on a blocking
+    /// thread.
     pub async fn read_as<T: Send + 'static>(
         &self,
         published: Arc<Published<HostView>>,
@@ -55,7 +56,7 @@ impl Keyspace {
         read.await?
     }
 
-    /// Makes something of so many pairs with so many bytes; if that is much, on a thread for it.
+    /// Runs `make`, on a blocking thread if the given numbers of pairs and bytes are large.
     pub async fn make_of<T: Send + 'static>(
         &self,
         (pairs, bytes): (usize, usize),
@@ -67,8 +68,8 @@ impl Keyspace {
         self.beside(make).await
     }
 
-    /// Does long work on a thread for it, as soon as one may run: they must not take all
-    /// processors, nor all memory, from the others.
+    /// Runs slow work on a blocking thread, with limited concurrency so that it cannot take all CPU
+    /// or memory.
     pub async fn beside<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -76,9 +77,9 @@ impl Keyspace {
         within(self.long_reads(), work).await
     }
 
-    /// Waits until no transaction over several cells stands in a reader's way: it may be
-    /// committed already, and not yet be seen here. Gives the state in which none does; a newer
-    /// one may have the next transaction's locks.
+    /// Waits until no cross-cell transaction blocks a read, since such a transaction may be
+    /// committed but not yet applied here. Returns the unblocked state, because a newer one may
+    /// have new locks.
     pub async fn until_readable(
         &self,
         bars: impl Fn(&Parts) -> bool,
@@ -97,7 +98,7 @@ impl Keyspace {
     }
 }
 
-/// Does work on a thread for it, as soon as there is a place.
+/// Runs `work` on a blocking thread once the semaphore has a permit.
 pub(crate) async fn within<T: Send + 'static>(
     places: &Arc<Semaphore>,
     work: impl FnOnce() -> T + Send + 'static,

@@ -1,5 +1,5 @@
-//! Queues as this member has them. Whoever asks for one that is just being read waits for the next
-//! reading and shares it: when thousands begin to wait for a lock, each would else read them all.
+//! Coalesces local reads of lock queues. Callers that arrive during a read share the next one;
+//! otherwise, thousands of new waiters would each read the whole queue.
 
 use crate::error::STOPPED;
 use crate::{Error, Keyspace, Result};
@@ -11,9 +11,9 @@ use synod_coord::{
 use synod_host::HostView;
 use synod_mvcc::{KeyValue, Published, RangeRequest};
 
-/// Most keys in a lock's queue.
+/// Maximum keys in a lock's queue.
 const QUEUE_MAX: usize = 20_000;
-/// Keys read at once.
+/// Keys per page.
 const PAGE: i64 = 1_000;
 
 /// A queue at one moment.
@@ -25,7 +25,7 @@ struct Reading {
     queue: Arc<Vec<Contender>>,
 }
 
-/// The last reading of one queue. It is locked while the next is made.
+/// The latest read of one queue. The mutex is held during the next read.
 type Last = Arc<tokio::sync::Mutex<Option<Reading>>>;
 
 /// The queues that are being read, by name.
@@ -43,7 +43,7 @@ impl Readings {
     }
 }
 
-/// Somebody who wants a queue. The last one forgets it.
+/// A caller's reference to a shared read. Dropping the last one removes the entry.
 struct Reader<'r> {
     all: &'r Readings,
     name: Vec<u8>,
@@ -53,14 +53,14 @@ struct Reader<'r> {
 impl Drop for Reader<'_> {
     fn drop(&mut self) {
         let mut all = self.all.map();
-        // The map's and this one.
+        // Only the map's reference and this one remain.
         if Arc::strong_count(&self.last) == 2 {
             all.remove(&self.name);
         }
     }
 }
 
-/// The contenders for a lock, as this member has them; and at which revision.
+/// Returns a lock's contenders on this member, and the revision of the read.
 pub(crate) async fn read(cell: &Keyspace, name: &[u8]) -> Result<(Arc<Vec<Contender>>, i64)> {
     let asked = cell.handle().published().applied();
     let reader = cell.readings().of(name);
@@ -81,8 +81,8 @@ pub(crate) async fn read(cell: &Keyspace, name: &[u8]) -> Result<(Arc<Vec<Conten
     Ok((queue, revision))
 }
 
-/// The keys of a lock's queue. Other locks below its name may have any number of keys:
-/// they do not count, and those of one of them are passed by together.
+/// Reads the keys of a lock's queue. The keys of nested locks are skipped in bulk and do not count
+/// toward the limit.
 fn read_pages(published: &Published<HostView>, name: &[u8]) -> Result<Vec<KeyValue>> {
     let mut range = prefix_range(&contenders(name));
     let mut all = Vec::new();

@@ -1,5 +1,4 @@
-//! The registry of services: their instances, what those report of themselves, and which is
-//! active.
+//! The service registry: instances, their health reports, and handovers of the active role.
 
 use crate::access::spawn;
 use crate::delegation::Needs;
@@ -15,21 +14,21 @@ use synod_coord::{
 use synod_host::{Handle, HostView};
 use synod_mvcc::{Command, CompareTarget, KeyValue, Published, PutRequest, RangeRequest, Right};
 
-/// Longest words about what is wrong, bytes.
+/// Maximum length of a health message, in bytes.
 const WHY_BYTES_MAX: usize = 256;
-/// Longest version, bytes.
+/// Maximum length of a version, in bytes.
 const VERSION_BYTES_MAX: usize = 64;
-/// Services that an instance may name as needed.
+/// Maximum dependencies per instance.
 const NEEDS_MAX: usize = 16;
-/// Tags of an instance, and bytes of each.
+/// Maximum tags per instance, and bytes per tag.
 const TAGS_MAX: usize = 32;
 const TAG_BYTES_MAX: usize = 256;
-/// Longest address, bytes.
+/// Maximum length of an address, in bytes.
 const ADDRESS_BYTES_MAX: usize = 1_024;
-/// Instances that a node looks at for itself, and their bytes.
+/// Maximum instances and bytes in a node's internal listing.
 const KNOWN_MAX: usize = 10_000;
 const KNOWN_BYTES_MAX: usize = 16 << 20;
-/// How long a follower is waited for by default.
+/// The default timeout for a handover.
 const FOLLOWED_WITHIN: Duration = Duration::from_secs(10);
 
 fn short(what: &str, text: &str, most: usize) -> Result<()> {
@@ -45,18 +44,18 @@ fn to_see(service: &str) -> Needs {
     vec![(keys_of_service(service), Right::Read)]
 }
 
-/// Which instances are asked for: those of a service, or of all if it is empty.
+/// A request to list instances.
 #[derive(Clone, Debug, Default)]
 pub struct Page {
-    /// The service.
+    /// The service, or empty for all services.
     pub service: String,
-    /// So many at most; 0: all.
+    /// Maximum number of instances, or 0 for all.
     pub limit: i64,
-    /// Those behind `SERVICE/INSTANCE`.
+    /// The `SERVICE/INSTANCE` after which to start.
     pub after: String,
 }
 
-/// The instances that a state has, and whether there are more behind them.
+/// Returns a page of instances, and whether more follow.
 fn instances(published: &Published<HostView>, page: &Page) -> Result<(Vec<Instance>, bool)> {
     let service = &page.service[..];
     let below = |all: &str, of: String| if service.is_empty() { all.to_owned() } else { of };
@@ -79,8 +78,8 @@ fn instances(published: &Published<HostView>, page: &Page) -> Result<(Vec<Instan
     Ok((all, records.more))
 }
 
-/// The instances of a service (of all if it is empty) as this node's copy of the registry has them,
-/// for the node's own use: without a quorum, and perhaps a moment old. Of very many, the first.
+/// Returns the instances of a service (all if empty) for the node's own use. Reads the local
+/// replica without a quorum, so the result may be slightly stale. Very long lists are truncated.
 pub fn known_here(handle: &Handle, service: &str) -> Result<Vec<Instance>> {
     let published = handle.published();
     let below = |all: &str, of: String| {
@@ -98,13 +97,13 @@ pub fn known_here(handle: &Handle, service: &str) -> Result<Vec<Instance>> {
 pub struct Listed {
     /// The instances.
     pub instances: Vec<Instance>,
-    /// Whether there are more behind them.
+    /// Whether more instances follow.
     pub more: bool,
-    /// As of when.
+    /// The response header.
     pub at: Stamp,
 }
 
-/// The instances as this member has them.
+/// Reads instances from this member's state.
 async fn read(cell: &Keyspace, page: Page) -> Result<Listed> {
     let published = cell.handle().published();
     let at = cell.stamp(published.revision(), cell.handle().term());
@@ -117,20 +116,20 @@ async fn read_service(cell: &Keyspace, service: &str) -> Result<Listed> {
     read(cell, Page { service: service.to_owned(), ..Page::default() }).await
 }
 
-/// What an instance says of itself.
+/// A request to register an instance.
 #[derive(Clone, Debug, Default)]
 pub struct Register {
-    /// Its service.
+    /// The service name.
     pub service: String,
-    /// What it is called.
+    /// The instance name.
     pub instance: String,
-    /// Its session.
+    /// The instance's session.
     pub session: i64,
-    /// The rest; since when it is so is noted here.
+    /// The instance's record. The server sets `since_ms`.
     pub record: InstanceRecord,
 }
 
-/// Registers a session as an instance, or changes what is known of it.
+/// Registers a session as an instance, or updates its record.
 pub async fn register(cell: &Keyspace, r: Register) -> Result<Stamp> {
     let (needs, session) = (to_change(&r.service), r.session);
     cell.delegate(needs, session, register_any(cell, r)).await
@@ -171,7 +170,7 @@ async fn register_any(cell: &Keyspace, mut r: Register) -> Result<Stamp> {
                 }
             }
             Err(why) if asked_others => return Err(unregistered(&r, &why)),
-            // It may have ended at another member a moment ago.
+            // The conflicting instance may just have ended through another member.
             Err(_) => asked_others = true,
         }
         cell.barrier().await?;
@@ -187,14 +186,14 @@ fn unregistered(r: &Register, why: &Unregistered) -> Error {
     }
 }
 
-/// The pair of an instance, as this member has it.
+/// Returns an instance's pair from this member's state.
 async fn instance(cell: &Keyspace, service: &str, instance: &str) -> Result<Option<KeyValue>> {
     let (found, _) = cell.read_one(instance_key(service, instance).into()).await?;
     let is_one = |kv: &KeyValue| kv.lease != 0 && InstanceRecord::decode(&kv.value).is_some();
     Ok(found.filter(is_one))
 }
 
-/// Notes what an instance, or whoever checks it, says of its health.
+/// Stores a health report from an instance or an external checker.
 pub async fn report(
     cell: &Keyspace,
     service: &str,
@@ -210,7 +209,7 @@ async fn report_any(cell: &Keyspace, service: &str, name: &str, report: Report) 
     let unknown = || Error::Missing(format!("service {service:?} has no instance {name:?}"));
     let mut found = instance(cell, service, name).await?;
     if found.is_none() {
-        // It may have been registered at another member a moment ago.
+        // The instance may just have been registered through another member.
         cell.barrier().await?;
         found = instance(cell, service, name).await?;
     }
@@ -225,7 +224,7 @@ async fn report_any(cell: &Keyspace, service: &str, name: &str, report: Report) 
     }
 }
 
-/// Lists instances, as the whole cell has them.
+/// Lists instances with a linearizable read.
 pub async fn list(cell: &Keyspace, page: Page) -> Result<Listed> {
     let needs = to_see(&page.service);
     let list = async {
@@ -238,20 +237,20 @@ pub async fn list(cell: &Keyspace, page: Page) -> Result<Listed> {
     cell.delegate(needs, 0, list).await
 }
 
-/// How many instances a service has.
+/// A service's instance counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Health {
-    /// Those that clients should be sent to.
+    /// Instances that clients should be routed to.
     pub active: u32,
-    /// Those that could serve.
+    /// Instances that are healthy.
     pub healthy: u32,
     /// All instances.
     pub instances: u32,
-    /// As of when.
+    /// The response header.
     pub at: Stamp,
 }
 
-/// Counts the instances of a service, as the whole cell has them.
+/// Counts a service's instances with a linearizable read.
 pub async fn health(cell: &Keyspace, service: &str) -> Result<Health> {
     let count = async {
         check_service_name("service", service).map_err(Error::Invalid)?;
@@ -264,8 +263,8 @@ pub async fn health(cell: &Keyspace, service: &str) -> Result<Health> {
     cell.delegate(to_see(service), 0, count).await
 }
 
-/// Has the active instance of a service step down for another (for any, if `to` is empty), and
-/// waits so long for that one, ms (0: as long as is usual). Gives who has followed.
+/// Asks the active instance to step down for `to` (any instance if empty), and returns the
+/// successor. `wait_ms` is the timeout, or 0 for the default.
 pub async fn hand_over(
     cell: &Keyspace,
     service: &str,
@@ -286,7 +285,7 @@ async fn hand_over_any(
     let all = read_service(cell, service).await?.instances;
     let before = hands_over(service, &all, to).map_err(Error::Precondition)?;
     let (key, value) = (handover_key(service).into(), to.to_owned().into());
-    // It concerns the one that is active now, and lasts no longer.
+    // Attach the request to the active instance's session, since it applies only to that instance.
     let put = PutRequest { key, value, lease: before.session, ..PutRequest::default() };
     let (_, asked) = cell.agree(&Command::Put(put)).await.map_err(|e| match e.kind() {
         Kind::NotFound => {
@@ -298,7 +297,7 @@ async fn hand_over_any(
         0 => FOLLOWED_WITHIN,
         ms => Duration::from_millis(ms),
     };
-    // Also if whoever asked goes away.
+    // This guard withdraws the request even if the caller is cancelled.
     let wish = Wish { cell, service, revision: asked.revision };
     let done = tokio::time::timeout(within, followed(cell, before, to)).await;
     drop(wish);
@@ -311,7 +310,7 @@ async fn hand_over_any(
     })
 }
 
-/// Waits until another has followed the active instance, or none can.
+/// Waits until a successor is active, or fails once none can become active.
 async fn followed(cell: &Keyspace, before: &Instance, to: &str) -> Result<(Instance, Stamp)> {
     let below = |key: String| prefix_range(key.as_bytes());
     loop {
@@ -330,8 +329,8 @@ async fn followed(cell: &Keyspace, before: &Instance, to: &str) -> Result<(Insta
     }
 }
 
-/// A wish for another active instance. It is taken back when nobody waits for it any more, if no
-/// later one has replaced it: an agent that was out of reach must not hear of it when it is over.
+/// A guard that withdraws a handover request on drop, unless a later one has replaced it. An agent
+/// that was unreachable must not act on a stale request.
 struct Wish<'a> {
     cell: &'a Keyspace,
     service: &'a str,
@@ -345,7 +344,7 @@ impl Drop for Wish<'_> {
         let txn = change_if(same, vec![delete(one(key))]);
         let cell = self.cell.clone();
         spawn(async move {
-            // Otherwise it ends with the session that it concerns.
+            // If this fails, the request ends with the instance's session.
             if let Err(e) = cell.run(txn).await {
                 tracing::debug!(error = %e, "taking a wish for another instance back failed");
             }

@@ -1,8 +1,8 @@
-//! Resources of machines for programs that are no jobs.
+//! Machine resources for programs that do not run as jobs.
 //!
-//! What a session asks for stands in a key that is bound to it, below [`ASKS`]. The scheduler of
-//! jobs answers with a key below [`HELD`], and deletes that when the ask is gone: so nobody else can
-//! have any of it before the session is over.
+//! A session's request is a key under [`ASKS`], attached to the session. The job scheduler grants
+//! it with a key under [`HELD`], and deletes the grant only when the request is gone, so the
+//! resources are not reassigned while the session holds them.
 
 use crate::access::spawn;
 use crate::delegation::Needs;
@@ -35,35 +35,35 @@ fn decode<T: DeserializeOwned>(kv: &KeyValue) -> Option<T> {
     serde_json::from_slice(&kv.value).ok()
 }
 
-/// How resources are wanted.
+/// A request for resources.
 #[derive(Clone, Debug, Default)]
 pub struct Acquire {
-    /// For which session.
+    /// The requesting session.
     pub session: i64,
-    /// The client's number for this grant, by which a later call goes on with it; or 0.
+    /// The client's number for this request, which lets a retry resume it, or 0.
     pub attempt: u64,
-    /// What is asked for.
+    /// The requested resources.
     pub ask: Ask,
-    /// How long it is waited for, ms; 0: for ever.
+    /// The timeout in milliseconds, or 0 to wait indefinitely.
     pub wait_ms: u64,
 }
 
 /// A grant.
 #[derive(Clone, Debug)]
 pub struct Acquired {
-    /// What there is, and where.
+    /// The granted resources and their machine.
     pub held: Held,
     /// The fencing token.
     pub token: i64,
-    /// The number by which it is released.
+    /// The number for releasing the grant.
     pub attempt: u64,
-    /// The key that stands for it.
+    /// The grant's key.
     pub key: String,
-    /// As of when.
+    /// The response header.
     pub at: Stamp,
 }
 
-/// Asks for resources in the name of a session of the caller's, and waits for them.
+/// Requests resources for the caller's session, and waits for the grant.
 pub async fn acquire(cell: &Keyspace, r: Acquire) -> Result<Acquired> {
     let session = r.session;
     cell.delegate(to_ask(), session, acquire_any(cell, r)).await
@@ -83,7 +83,7 @@ async fn acquire_any(cell: &Keyspace, mut r: Acquire) -> Result<Acquired> {
     }
     let id = ask_id(r.session, r.attempt);
     let revision = write(cell, &id, r.session, &r.ask).await?;
-    // Also if whoever asked goes away.
+    // This guard withdraws the request even if the caller is cancelled.
     let mut asking = Asking { cell, id, revision, answered: false };
     let granted = granted(cell, &asking.id, r.session);
     let (held, token, at) = match r.wait_ms {
@@ -101,7 +101,7 @@ async fn acquire_any(cell: &Keyspace, mut r: Acquire) -> Result<Acquired> {
     Ok(Acquired { held, token, attempt: r.attempt, key, at })
 }
 
-/// Writes what is asked for, or goes on with an earlier call for the same; the revision.
+/// Writes the request, or resumes an identical earlier one. Returns the revision.
 async fn write(cell: &Keyspace, id: &str, session: i64, ask: &Ask) -> Result<i64> {
     let range = key(ASKS, id);
     let mut known: Option<KeyValue> = None;
@@ -115,7 +115,7 @@ async fn write(cell: &Keyspace, id: &str, session: i64, ask: &Ask) -> Result<i64
                     format!("the session has asked for something else by the same number: {id}");
                 return Err(Error::Exists(why));
             }
-            // Plain fields: it cannot fail.
+            // Serializing plain fields cannot fail.
             None => (serde_json::to_vec(ask).unwrap_or_default().into(), 0),
         };
         let there = RangeRequest { range: range.clone(), ..RangeRequest::default() };
@@ -135,14 +135,14 @@ async fn write(cell: &Keyspace, id: &str, session: i64, ask: &Ask) -> Result<i64
     }
 }
 
-/// Waits until the scheduler has answered.
+/// Waits for the scheduler's grant.
 async fn granted(cell: &Keyspace, id: &str, session: i64) -> Result<(Held, i64, Stamp)> {
     let (asked, held) = (key(ASKS, id), key(HELD, id));
     loop {
         let (ask, at) = cell.read_one(asked.key.clone()).await?;
         let (found, _) = cell.read_one(held.key.clone()).await?;
         if ask.is_none() {
-            // The session's end took it, or else it was released.
+            // Either the session ended or the request was released.
             session::known(cell, session).await?;
             return Err(Error::Unavailable("it was released while it was waited for".into()));
         }
@@ -163,8 +163,7 @@ fn take_back(id: &str, compare: Vec<Compare>) -> TxnRequest {
     change_if(compare, vec![delete(key(ASKS, id)), delete(key(HELD, id))])
 }
 
-/// What is asked for is taken back when nobody waits for it any more, unless a later call goes on
-/// with it.
+/// A guard that withdraws an ungranted request on drop, unless a later call has resumed it.
 struct Asking<'a> {
     cell: &'a Keyspace,
     id: String,
@@ -180,7 +179,7 @@ impl Drop for Asking<'_> {
         let same = is(key(ASKS, &self.id).key, CompareTarget::Mod(self.revision));
         let (cell, txn) = (self.cell.clone(), take_back(&self.id, vec![same]));
         spawn(async move {
-            // Otherwise it ends with its session.
+            // If this fails, the request ends with its session.
             if let Err(e) = cell.run(txn).await {
                 tracing::debug!(error = %e, "taking back what a program asked for failed");
             }
@@ -188,7 +187,7 @@ impl Drop for Asking<'_> {
     }
 }
 
-/// Gives a grant back, or asks for it no more.
+/// Releases a grant or cancels a pending request.
 pub async fn release(cell: &Keyspace, session: i64, attempt: u64) -> Result<Stamp> {
     let release = async {
         check_session(session)?;
@@ -197,20 +196,20 @@ pub async fn release(cell: &Keyspace, session: i64, attempt: u64) -> Result<Stam
     cell.delegate(to_ask(), session, release).await
 }
 
-/// What a session asks for, and what it has.
+/// A session's request and its grant.
 #[derive(Clone, Debug)]
 pub struct Info {
     /// The session.
     pub session: i64,
-    /// Its number for this.
+    /// The request's number within the session.
     pub attempt: u64,
-    /// What it asks for.
+    /// The requested resources.
     pub ask: Ask,
-    /// What it has, and the fencing token.
+    /// The grant and its fencing token, if granted.
     pub held: Option<(Held, i64)>,
 }
 
-/// Lists all grants and who waits for one.
+/// Lists all grants and pending requests.
 pub async fn list(cell: &Keyspace) -> Result<(Vec<Info>, Stamp)> {
     cell.delegate(to_see(), 0, list_any(cell)).await
 }

@@ -11,29 +11,29 @@ use synod_mvcc::{
 };
 use synod_net::MEMBER;
 
-/// Time to live of a session that names none, seconds (Chubby's).
+/// The default session TTL in seconds, as in Chubby.
 const TTL_S: i64 = 12;
-/// Longest lock-delay, seconds.
+/// Maximum lock-delay, in seconds.
 const LOCK_DELAY_MAX_S: i64 = 3_600;
-/// Longest name, bytes.
+/// Maximum length of a name, in bytes.
 const NAME_BYTES_MAX: usize = 256;
 
-/// Leases for a session and its guard. Their keys in a queue are created by one step;
-/// etcd's own client takes the first of them by name for the leader of an election,
-/// and that must be the session's.
+/// Picks lease IDs for a session and its guard so that the session's key sorts first. Both queue
+/// keys have the same create revision, and etcd's client takes the first by name as an election's
+/// leader.
 fn session_and_guard() -> Result<(i64, i64)> {
     let (a, b) = (random_id()?, random_id()?);
     let a_is_first = format!("{a:x}") <= format!("{b:x}");
     Ok(if a_is_first { (a, b) } else { (b, a) })
 }
 
-/// The record of a session, as the whole cell has it; `None` for a lease that
-/// was granted without one.
+/// Returns a session's record, using a read barrier if it is not found locally. Returns `None` for
+/// a lease without a record.
 pub(crate) async fn known(cell: &Keyspace, session: i64) -> Result<Option<SessionRecord>> {
     if let Some(record) = known_here(cell, session)? {
         return Ok(Some(record));
     }
-    // It may have been opened at another member a moment ago.
+    // The session may just have been opened through another member.
     cell.barrier().await?;
     if let Some(record) = known_here(cell, session)? {
         return Ok(Some(record));
@@ -42,41 +42,41 @@ pub(crate) async fn known(cell: &Keyspace, session: i64) -> Result<Option<Sessio
     if lease.is_some() { Ok(None) } else { Err(Error::NoSession(session)) }
 }
 
-/// The same, as this member has it.
+/// Returns a session's record from this member's state.
 pub(crate) fn known_here(cell: &Keyspace, session: i64) -> Result<Option<SessionRecord>> {
     let range = KeyRange { key: session_key(session), end: Default::default() };
     let one = RangeRequest { range, ..RangeRequest::default() };
     let found = cell.handle().published().range(&one)??;
-    // Anybody may write there; only what is bound to the lease is its record.
+    // Only a key attached to the lease counts as its record.
     let own = found.kvs.into_iter().find(|kv| kv.lease == session);
     Ok(own.and_then(|kv| SessionRecord::decode(&kv.value)))
 }
 
-/// What a session is opened with.
+/// A request to open a session.
 #[derive(Clone, Debug, Default)]
 pub struct Open {
-    /// What its owner calls itself.
+    /// The name chosen by the session's owner.
     pub name: String,
-    /// Its time to live, seconds; 0: the usual.
+    /// The TTL in seconds, or 0 for the default.
     pub ttl_s: i64,
-    /// For how long its locks stay closed after it was lost, seconds.
+    /// The seconds for which the session's locks stay unavailable after it is lost.
     pub lock_delay_s: i64,
-    /// The session of whoever waits until this one is over; 0: nobody.
+    /// The parent session that waits for this one to end, or 0.
     pub within: i64,
 }
 
 /// A session that was opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Opened {
-    /// Its number.
+    /// The session ID.
     pub session: i64,
-    /// Its time to live, seconds.
+    /// The granted TTL in seconds.
     pub ttl_s: i64,
-    /// When.
+    /// The response header.
     pub at: Stamp,
 }
 
-/// Opens a session for whoever asks.
+/// Opens a session for the caller.
 pub async fn open(cell: &Keyspace, r: Open) -> Result<Opened> {
     cell.delegate(Vec::new(), 0, open_own(cell, r)).await
 }
@@ -125,7 +125,7 @@ async fn open_own(cell: &Keyspace, r: Open) -> Result<Opened> {
     Ok(Opened { session, ttl_s: granted.ttl_s, at })
 }
 
-/// What whoever renews a session remembers of it: neither ever changes.
+/// A session's immutable attributes, cached between renewals.
 #[derive(Clone, Copy, Debug)]
 pub struct Known {
     guard: i64,
@@ -135,23 +135,24 @@ pub struct Known {
 /// The answer to a renewal.
 #[derive(Clone, Copy, Debug)]
 pub struct Renewed {
-    /// What makes the next one cheaper.
+    /// The attributes to pass to the next renewal, which saves a lookup.
     pub known: Option<Known>,
-    /// The time to live from now on, seconds; 0: the session is over.
+    /// The new TTL in seconds, or 0 if the session has ended.
     pub ttl_s: i64,
-    /// As of when at the latest.
+    /// The response header, taken before the renewal.
     pub at: Stamp,
 }
 
 /// Renews a session of the caller's.
 pub async fn keep_alive(cell: &Keyspace, session: i64, known: Option<Known>) -> Result<Renewed> {
-    // Whose a session is never changes.
+    // A session's owner never changes, so check it only once.
     let unknown = if known.is_none() { session } else { 0 };
     cell.delegate(Vec::new(), unknown, keep_own_alive(cell, session, known)).await
 }
 
 async fn keep_own_alive(cell: &Keyspace, session: i64, told: Option<Known>) -> Result<Renewed> {
-    // Taken before the renewal, so that it never claims more than was seen.
+    // Take the header before the renewal, so that it never reports a revision newer than was
+    // observed.
     let at = cell.stamp_now();
     let found = match told {
         Some(known) => Some(known),
@@ -166,13 +167,13 @@ async fn keep_own_alive(cell: &Keyspace, session: i64, told: Option<Known>) -> R
         Some(found) => renew(cell, session, found).await?,
         None => 0,
     };
-    // A lease without a record may get one.
+    // Do not cache a lease without a record, because it may still get one.
     let known = found.filter(|known| ttl_s != 0 && known.ttl_s != 0);
     Ok(Renewed { known, ttl_s, at })
 }
 
-/// Renews a session and its guard; the time to live granted, or 0. Without its
-/// guard a session is as good as over: it could not hold what it holds.
+/// Renews a session and its guard. Returns the granted TTL, or 0 if either is gone, since a session
+/// cannot hold locks without its guard.
 async fn renew(cell: &Keyspace, session: i64, known: Known) -> Result<i64> {
     let patience = patience(known.ttl_s);
     if known.guard == 0 {
@@ -183,15 +184,15 @@ async fn renew(cell: &Keyspace, session: i64, known: Known) -> Result<i64> {
     Ok(if guarded == 0 { 0 } else { ttl })
 }
 
-/// Ends a session of the caller's, and gives back what it holds.
+/// Closes the caller's session and releases its locks.
 pub async fn close(cell: &Keyspace, session: i64) -> Result<Stamp> {
     cell.delegate(Vec::new(), session, close_own(cell, session)).await
 }
 
 async fn close_own(cell: &Keyspace, session: i64) -> Result<Stamp> {
     let record = known(cell, session).await?;
-    // Its locks are given back, not lost. The guard goes first: a call that ends
-    // in between can be made again.
+    // This releases the locks without a lock-delay. Revoke the guard first, so that an interrupted
+    // call can be retried.
     if let Some(guard) = record.map(|r| r.guard()).filter(|g| *g != 0) {
         match revoke(cell, guard).await {
             Err(e) if e.kind() != Kind::NotFound => return Err(e),
@@ -201,18 +202,18 @@ async fn close_own(cell: &Keyspace, session: i64) -> Result<Stamp> {
     revoke(cell, session).await.map_err(|e| e.over(session))
 }
 
-/// A session as it stands.
+/// The current state of a session.
 #[derive(Clone, Debug)]
 pub struct Info {
-    /// Its number.
+    /// The session ID.
     pub session: i64,
-    /// What its owner said when it opened it.
+    /// The record written when the session was opened.
     pub record: SessionRecord,
-    /// Its time to live, seconds.
+    /// The granted TTL in seconds.
     pub ttl_s: i64,
-    /// What is left of that, ms.
+    /// The remaining TTL in milliseconds.
     pub left_ms: i64,
-    /// What hangs on it.
+    /// The attached keys.
     pub keys: Vec<Bytes>,
 }
 
@@ -221,13 +222,14 @@ pub struct Info {
 pub struct Listed {
     /// The sessions.
     pub sessions: Vec<Info>,
-    /// Whether there are more behind them.
+    /// Whether more sessions follow.
     pub more: bool,
-    /// As of when.
+    /// The response header.
     pub at: Stamp,
 }
 
-/// Lists the sessions behind one (0: from the first), so many at most (0: all).
+/// Lists at most `limit` sessions (0 for all), starting after the session `after` (0 for the
+/// beginning).
 pub async fn list(cell: &Keyspace, limit: i64, after: i64) -> Result<Listed> {
     let needs = vec![(keys_of_sessions(), Right::Read)];
     cell.delegate(needs, 0, list_any(cell, limit, after)).await

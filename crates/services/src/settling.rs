@@ -1,4 +1,4 @@
-//! What the leader of a cell does for transactions over several cells whose driver is gone.
+//! The leader job that recovers cross-cell transactions whose driver has failed.
 
 use crate::LeaderJob;
 use crate::transactions::propose;
@@ -13,8 +13,8 @@ use tokio::task::JoinSet;
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 const FORGET_EVERY: Duration = Duration::from_secs(2);
 
-/// Settles what was left by its driver, and forgets what was decided long ago. Knows the member of
-/// the first cell.
+/// A job that resolves orphaned prepared parts and discards old decisions. It holds the first
+/// cell's member.
 pub(crate) struct Settling(pub Handle);
 
 impl LeaderJob for Settling {
@@ -47,7 +47,7 @@ async fn settle_one(first: Handle, handle: Handle, part: Part) {
             Answered::Done(outcome) => outcome,
             _ => return,
         },
-        // Nobody can decide any more.
+        // The coordinator cell was removed, so the transaction can never commit.
         None if is_gone => Outcome::Part(PartOutcome::Forgotten),
         None => return,
     };
@@ -63,7 +63,7 @@ async fn forget(first: Handle, home: Handle) {
     if needless(&decided, clock, |_, _| true).is_none() {
         return;
     }
-    // What the others hold is known for sure behind a barrier.
+    // Use a read barrier to be certain which parts the other cells still hold.
     let mut known = BTreeMap::new();
     for cell in decided.values().flat_map(|decision| &decision.others) {
         if let Some(handle) = first.of_cell(*cell)

@@ -1,9 +1,9 @@
-//! Instances of services whose agents have fallen silent. Their renewals are their
-//! heartbeats: the leader judges each by its rhythm, long before the session ends, and
-//! writes what it thinks beside the instance's record, bound to the same session.
+//! Detects service instances whose agents have gone silent. Session renewals serve as heartbeats.
+//! The leader runs a failure detector on them and, long before a session expires, writes a mark
+//! attached to that session.
 //!
-//! That takes an instance out of what is offered to clients. It takes no office away: a
-//! suspicion is no knowledge, and an active instance may act until its own deadline.
+//! The mark removes the instance from client routing. It does not revoke a leader lock, because
+//! suspicion is not proof and an active instance may act until its own deadline.
 
 use crate::LeaderJob;
 use bytes::Bytes;
@@ -18,21 +18,21 @@ use synod_host::{Handle, HostView};
 use synod_metrics::{Counter, Gauge};
 use synod_mvcc::{Command, DeleteRequest, KeyRange, KeyValue, Published, PutRequest, RangeRequest};
 
-/// Between two looks.
+/// The polling interval.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Between two readings of what instances there are, if something was written.
+/// The minimum interval between rereads of the instance list.
 const READ_EVERY: Duration = Duration::from_millis(300);
 
-/// What is counted of it.
+/// The failure detector's metrics.
 #[derive(Default)]
 pub struct SilenceMetrics {
-    /// Instances that are suspected now, by this member if it leads.
+    /// Instances that this member currently suspects as leader.
     pub silent: Gauge,
-    /// Times that one was suspected.
+    /// The number of times that an instance became suspected.
     pub suspicions: Counter,
 }
 
-/// The leader's watch over the instances.
+/// The leader job that monitors instances.
 pub(crate) struct Silences(pub Arc<SilenceMetrics>);
 
 impl LeaderJob for Silences {
@@ -56,18 +56,18 @@ struct Instance {
     lease: i64,
 }
 
-/// What a leader has seen.
+/// The monitor's state during one term of leadership.
 struct Watch {
     metrics: Arc<SilenceMetrics>,
     begun: Instant,
-    /// When the instances and the marks were read, and the store's revision then.
+    /// The time and revision of the last read of instances and marks.
     read: Option<(Instant, i64)>,
     instances: Vec<Instance>,
-    /// What is marked as silent, by its key below [`SERVICES`].
+    /// The instances marked as silent, by their key below [`SERVICES`].
     marked: BTreeSet<Bytes>,
-    /// When each lease ends unless it is renewed: a change is a renewal.
+    /// Each lease's last seen expiry. A change indicates a renewal.
     ends: BTreeMap<i64, u64>,
-    /// Leases that were renewed since this member leads.
+    /// Leases renewed since this member became leader.
     heard: BTreeSet<i64>,
     suspected: BTreeSet<i64>,
     listener: Listener,
@@ -89,7 +89,7 @@ impl Watch {
     }
 
     async fn look(&mut self, handle: &Handle) {
-        // While nothing can be agreed on no renewal can: that is nobody's silence.
+        // Without a quorum no renewal can commit, so do not blame the instances.
         let unsaid = self.instances.iter().any(|i| self.is_unsaid(i));
         if unsaid && handle.barrier().await.is_err() {
             return;
@@ -104,7 +104,7 @@ impl Watch {
         self.listen(&published);
         self.metrics.silent.set(self.suspected.len() as i64);
         for command in self.commands() {
-            // What fails is tried again at a later look; what is done, read at the next.
+            // The next poll rereads the marks, and retries whatever failed.
             self.read = None;
             let command = handle.published().own(command).encode();
             if handle.propose(Work::Command(command)).await.is_err() {
@@ -113,7 +113,7 @@ impl Watch {
         }
     }
 
-    /// Suspected, and not marked yet.
+    /// Returns whether an instance is suspected but not yet marked.
     fn is_unsaid(&self, instance: &Instance) -> bool {
         self.suspected.contains(&instance.lease) && !self.marked.contains(&instance.key)
     }
@@ -143,7 +143,7 @@ impl Watch {
             let Ok(Some((ttl_s, ends))) = published.lease_times(instance.lease) else { continue };
             match self.ends.insert(instance.lease, ends) {
                 None => {
-                    // Until a rhythm is known: half its time to live, as clients do by default.
+                    // Until the interval is known, assume half the TTL, as clients use by default.
                     let first = (ttl_s.max(1) as u64).saturating_mul(500);
                     self.listener.expect(instance.lease as u64, first, now);
                 }
@@ -188,7 +188,7 @@ impl Watch {
         own.map(|i| String::from_utf8_lossy(&i.key).into_owned()).collect()
     }
 
-    /// What brings the marks to what is thought.
+    /// Returns the commands that bring the marks in line with the current suspicions.
     fn commands(&self) -> Vec<Command> {
         let now = self.begun.elapsed().as_millis() as u64;
         let mut commands = Vec::new();
@@ -217,12 +217,12 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        // Another judges from now on.
+        // Another leader takes over the monitoring.
         self.metrics.silent.set(0);
     }
 }
 
-/// All pairs below a prefix; `None` if they cannot be read.
+/// Returns all pairs under a prefix, or `None` if the read fails.
 fn pairs(published: &Published<HostView>, prefix: &str) -> Option<Vec<KeyValue>> {
     let range = prefix_range(prefix.as_bytes());
     let found = published.range(&RangeRequest { range, ..RangeRequest::default() });

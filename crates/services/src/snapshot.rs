@@ -1,4 +1,4 @@
-//! A copy of a cell's state, as clients keep it in a file.
+//! Exports a cell's state as a snapshot file for clients.
 
 use crate::{Keyspace, Result};
 use bytes::Bytes;
@@ -6,25 +6,27 @@ use sha2::{Digest, Sha256};
 use std::sync::Arc;
 use synod_mvcc::{Published, SnapshotCursor, SnapshotWriter, View};
 
-/// Bytes of one piece.
+/// The chunk size in bytes.
 const PIECE_BYTES: usize = 64 << 10;
-/// Clients tell a whole snapshot by its size: a multiple of this, and a hash.
+/// Clients recognize a complete snapshot by its size: a multiple of this, plus a hash.
 const BLOCK: u64 = 512;
 
-/// Gives the state as it is now in pieces, with the bytes that are left after each: our export
-/// format, zeros up to a block less eight bytes, the format's length (u64, little-endian), then the
-/// SHA-256 of all before. It takes long: call it on a thread for it. Ends when a piece is refused.
+/// Passes the current state to `give` in chunks, each with the number of bytes remaining. Stops if
+/// `give` fails. This is slow, so call it on a blocking thread.
+///
+/// The file holds the snapshot stream, zero padding to eight bytes before a block boundary, the
+/// stream's length (u64, little-endian), and the SHA-256 of everything before.
 pub fn export(cell: &Keyspace, give: impl FnMut(Bytes, u64) -> Result<()>) -> Result<()> {
     write(cell.handle().published(), give)
 }
 
-/// The same of any state.
+/// Like [`export`], for any published state.
 pub fn write<V: View>(
     state: Arc<Published<V>>,
     mut give: impl FnMut(Bytes, u64) -> Result<()>,
 ) -> Result<()> {
     let writer = SnapshotWriter::new(state, PIECE_BYTES);
-    // A first pass counts, so that what is left is exact.
+    // A first pass measures the length, so that the remaining byte count is exact.
     let mut cursor = SnapshotCursor::default();
     while let Some((_, next)) = writer.chunk(&cursor)? {
         cursor = next;

@@ -1,4 +1,4 @@
-//! Transactions over several cells: the shell around [`Driver`].
+//! Cross-cell transactions: the I/O shell around [`Driver`].
 
 use crate::access::{Who, on_behalf, permit_txn};
 use crate::sealing::writes_secret;
@@ -14,14 +14,14 @@ use synod_mvcc::{
 use synod_txn::{Answered, Done, Driver, Plan, Seen, Step, Why, was_at_once};
 use tokio::sync::oneshot;
 
-/// How long home may decide, ms of its lease clock.
+/// The coordinator cell's time limit for a commit, in milliseconds of its lease clock.
 const UNTIL_MS: u64 = 10_000;
-/// The rights that a transaction was checked against are not those of now.
+/// Permissions have changed since the transaction was authorized.
 const STALE: StateError = StateError::Users(UsersError::Stale);
-/// Then the keys are locked to read them.
+/// The number of optimistic attempts before a read-only transaction takes locks.
 const READ_TRIES: usize = 4;
 
-/// Has a command agreed on in one cell.
+/// Proposes a command in one cell.
 pub(crate) async fn propose(handle: &Handle, command: &Command) -> Answered {
     match handle.propose(Work::Command(command.encode())).await {
         Ok((outcome, ..)) => Answered::Done(outcome),
@@ -31,7 +31,7 @@ pub(crate) async fn propose(handle: &Handle, command: &Command) -> Answered {
     }
 }
 
-/// Does a transaction in the cells of its plan (see [`synod_txn::split`]): all of it, or nothing.
+/// Runs a transaction atomically in the cells of its plan (see [`synod_txn::split`]).
 pub async fn run(cell: &Keyspace, txn: &TxnRequest, mut plan: Plan) -> Result<TxnResult> {
     permit_over(cell, txn, &plan)?;
     txn.success.iter().chain(&txn.failure).try_for_each(leave_reserved_alone)?;
@@ -47,8 +47,8 @@ pub async fn run(cell: &Keyspace, txn: &TxnRequest, mut plan: Plan) -> Result<Tx
     Ok(TxnResult { succeeded, responses })
 }
 
-/// Refuses whoever may not do all of this. Gives the revision of users at which he may; `None`:
-/// there never was one.
+/// Authorizes the whole transaction. Returns the user revision of the check, or `None` if users
+/// were never configured.
 fn permit_over(cell: &Keyspace, txn: &TxnRequest, plan: &Plan) -> Result<Option<u64>> {
     let users = cell.users();
     if users.enabled {
@@ -63,8 +63,8 @@ fn permit_over(cell: &Keyspace, txn: &TxnRequest, plan: &Plan) -> Result<Option<
     Ok(users.were_changed().then_some(users.revision))
 }
 
-/// Does all of it, or nothing. The others are still told when the client has its answer, or
-/// is gone.
+/// Runs two-phase commit. The driver keeps notifying participants after the client has its response
+/// or disconnects.
 async fn run_over(cell: &Keyspace, txn: &TxnRequest, plan: Plan) -> Result<Done> {
     let begun = Instant::now();
     loop {
@@ -81,7 +81,7 @@ async fn run_over(cell: &Keyspace, txn: &TxnRequest, plan: Plan) -> Result<Done>
         return match rx.await.unwrap_or(Err(Why::Unknown)) {
             Ok(done) => Ok(done),
             Err(Why::Overtaken) if begun.elapsed() < LOCKED_WITHIN => continue,
-            // Users have changed since: ask for what they may now.
+            // Users have changed, so authorize again.
             Err(Why::Refused(STALE)) if begun.elapsed() < LOCKED_WITHIN => {
                 cell.barrier().await?;
                 continue;
@@ -109,7 +109,8 @@ async fn look_at_all(cell: &Keyspace, plan: &Plan) -> Result<BTreeMap<u32, Seen>
     futures_util::future::try_join_all(all).await.map(|all| all.into_iter().collect())
 }
 
-/// The answer to a transaction that only reads; none if too much changes.
+/// Runs a read-only transaction without locks. Returns `None` if concurrent writes prevent a
+/// consistent read.
 async fn read_over(cell: &Keyspace, plan: &Plan) -> Result<Option<Done>> {
     let mut before = look_at_all(cell, plan).await?;
     for _ in 0..READ_TRIES {
@@ -122,7 +123,7 @@ async fn read_over(cell: &Keyspace, plan: &Plan) -> Result<Option<Done>> {
     Ok(None)
 }
 
-/// The steps that decide whether anything is done do nothing if users have changed since.
+/// Wraps the prepare and decide steps, so that they fail if users have changed since authorization.
 fn checked(step: Command, allowed_at: Option<u64>) -> Command {
     let decides = matches!(step, Command::Part(PartStep::Prepare(_) | PartStep::Decide { .. }));
     match allowed_at.filter(|_| decides) {
@@ -156,7 +157,7 @@ async fn drive(
             Step::Wait => tokio::time::sleep(pause(begun.elapsed())).await,
             Step::Answer(result) => {
                 if let Some(answer) = answer.take() {
-                    // Whoever asked may have gone.
+                    // The caller may have disconnected.
                     let _ = answer.send(result);
                 }
             }

@@ -1,4 +1,4 @@
-//! Changes of users, roles and their rights.
+//! Changes to users, roles and permissions.
 
 use crate::{Error, Keyspace, Result, Stamp, unix_ms};
 use bytes::Bytes;
@@ -9,7 +9,7 @@ use synod_coord::{Deletion, S3_BUCKETS, S3_USERS, prefix_range};
 use synod_host::{Handle, HostView};
 use synod_mvcc::{Command, Published, ROOT, UsersChange};
 
-/// Makes a change. Returns when no cell does any more what was allowed before.
+/// Applies a change, and returns once no cell accepts commands authorized before it.
 pub async fn change(cell: &Keyspace, change: UsersChange) -> Result<Stamp> {
     let is_first = !cell.handle().published().users().were_changed();
     if is_first && let Some(old) = cell.handle().behind().await.iter().find(|m| m.is_old) {
@@ -58,34 +58,34 @@ async fn void_earlier_grants(cell: &Keyspace, name: &str) -> Result<()> {
     cell.run(change_if(Vec::new(), vec![mark])).await.map(drop)
 }
 
-/// Has access checked from now on.
+/// Enables authentication.
 pub async fn enable(cell: &Keyspace) -> Result<Stamp> {
     change(cell, UsersChange::Enable(secret()?)).await
 }
 
-/// What signs the tokens of users.
+/// Generates a secret for signing tokens.
 fn secret() -> Result<Bytes> {
     let mut secret = [0; 32];
     getrandom::fill(&mut secret).map_err(|e| Error::Internal(format!("no entropy: {e}")))?;
     Ok(Bytes::copy_from_slice(&secret))
 }
 
-/// Between two looks at a new cluster's users.
+/// The retry interval for bootstrap steps.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
-/// Has access checked in a new cluster, where nothing was written yet: by a user `root` without a
-/// password, who comes by his certificate. Returns when this member knows that it is.
+/// Enables authentication in a new, empty cluster, with a passwordless `root` who authenticates by
+/// certificate. Returns once this member has applied the change.
 pub async fn found(handle: &Handle) -> Result<()> {
     take_steps(handle, |published| {
-        // Else somebody has written, or has decided about users.
+        // Skip a cluster that has data or has already configured authentication.
         let is_new = published.revision() <= 1;
         Ok(published.users().next_of_founding(secret()?).filter(|_| is_new).map(Command::Users))
     })
     .await
 }
 
-/// Users that came from an etcd have nothing yet that signs their tokens: each member has made its data
-/// by itself. Returns when they have.
+/// Waits until the cluster has a token signing secret. Users imported from etcd have none, because
+/// each member converts its data independently.
 pub async fn agree_on_secret(handle: &Handle) -> Result<()> {
     take_steps(handle, |published| {
         let (users, enable) = (published.users(), UsersChange::Enable(secret()?));
@@ -95,16 +95,16 @@ pub async fn agree_on_secret(handle: &Handle) -> Result<()> {
     .await
 }
 
-/// Has the next step agreed on until there is none.
+/// Proposes the command that `next` returns until it returns `None`.
 pub(crate) async fn take_steps(
     handle: &Handle,
     next: impl Fn(&Published<HostView>) -> Result<Option<Command>>,
 ) -> Result<()> {
     while next(&handle.published())?.is_some() {
-        // This member may be new, and the others not.
+        // This member may be new in an existing cluster.
         let asked = handle.barrier().await.is_ok();
         let done = match next(&handle.published())?.filter(|_| asked) {
-            // Another member may have done it before.
+            // Another member may already have taken this step.
             Some(step) => handle.propose(Work::Command(step.encode())).await.is_ok(),
             None => false,
         };

@@ -7,13 +7,13 @@ use std::time::Duration;
 use synod_mvcc::{Follower, KeyRange, Revision, Sink, WatchKey};
 use tokio::sync::Notify;
 
-/// A waiter looks again after this long, whatever it has heard.
+/// The time after which a waiter rechecks even without a notification.
 pub(crate) const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
-/// All that wait in a cell.
+/// The hub of a cell's waiters.
 pub(crate) type Waiters = Hub<Arc<Notify>, Wake>;
 
-/// Wakes whoever waits: it looks by itself at what has changed.
+/// A sink that only wakes the waiter, which then rereads the state itself.
 #[derive(Default)]
 pub(crate) struct Wake;
 
@@ -35,9 +35,8 @@ impl Sink<Arc<Notify>> for Wake {
 }
 
 impl Keyspace {
-    /// [`Keyspace::changed`] for who would wait for ever at a member that is cut off: when
-    /// nothing was heard for long, this member asks the others, and if none answers, that
-    /// is the answer.
+    /// Like [`Keyspace::changed`], but does not wait forever on a partitioned member. After a
+    /// timeout it runs a read barrier, which fails without a quorum.
     pub async fn news(&self, range: KeyRange, from: i64, deletes_only: bool) -> Result<()> {
         if self.changed(range, from, deletes_only).await {
             return Ok(());
@@ -45,8 +44,8 @@ impl Keyspace {
         Ok(self.handle().barrier().await?)
     }
 
-    /// Returns when something in the range has changed at or after `from` (or
-    /// may have): the caller looks again. `false`: nothing was heard for long.
+    /// Waits until the range may have changed at or after `from`. The caller must recheck. Returns
+    /// `false` on timeout.
     pub async fn changed(&self, range: KeyRange, from: i64, deletes_only: bool) -> bool {
         let heard = Arc::new(Notify::new());
         let key = self.waiters().new_key();
@@ -65,7 +64,7 @@ impl Keyspace {
         }
     }
 
-    /// Those that wait, for the metrics.
+    /// Returns the waiters' metrics.
     pub fn waiting(&self) -> HubCounts {
         self.waiters().counts()
     }

@@ -1,5 +1,5 @@
-//! The one way of a client's writes, which leaves alone what Synod keeps for itself. By a plain
-//! write anybody could take an office from its holder, or write past the caches of files.
+//! The single path for client writes, which protects Synod's reserved keys. An unchecked write
+//! could steal a leader lock or bypass file cache invalidation.
 
 use crate::access::{Who, who};
 use crate::sealing::{seal_op, writes_secret};
@@ -10,12 +10,12 @@ use synod_mvcc::{
     Command, DeleteRequest, KeyRange, Op, OpResult, Outcome, RangeRequest, TxnRequest, check_txn,
 };
 
-/// What a writing request shows of whoever sends it.
+/// The credentials that accompany a write request.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials {
-    /// That it holds a lock.
+    /// The sequencer that fences the write.
     pub fence: Option<Sequencer>,
-    /// That it means to write the keys of jobs.
+    /// Whether the request declares that it writes job keys.
     pub jobs: bool,
 }
 
@@ -37,7 +37,7 @@ fn reserved(keeper: Keeper) -> Error {
     })
 }
 
-/// Why a deletion over reserved keys was not done.
+/// Creates the error for a deletion that would remove reserved keys.
 fn not_deleted(files: bool) -> Error {
     Error::Precondition(match files {
         true => format!(
@@ -61,8 +61,8 @@ pub(crate) fn leave_reserved_alone(op: &Op) -> Result<()> {
     Err(Error::Invalid(why.into()))
 }
 
-/// Does an operation only if there are no reserved keys that it could delete, as is decided in
-/// the log. If there are, whether files are among them is read in the same step.
+/// Wraps an operation in a transaction that requires the affected reserved ranges to be empty. The
+/// failure branch reads whether files are the cause.
 fn if_nothing_there(op: Op, over: Over) -> TxnRequest {
     let range = prefix_range(FILES.as_bytes());
     let some = RangeRequest { range, limit: 1, keys_only: true, ..RangeRequest::default() };
@@ -71,7 +71,7 @@ fn if_nothing_there(op: Op, over: Over) -> TxnRequest {
 }
 
 impl Keyspace {
-    /// Does an operation of a client's, if it leaves reserved keys alone.
+    /// Executes a client's write, unless it would modify reserved keys.
     pub async fn write(&self, mut op: Op, shown: Credentials) -> Result<(Outcome, Stamp)> {
         let over = written_over(&op, shown.jobs).map_err(reserved)?;
         if writes_secret(&op) {
@@ -96,7 +96,7 @@ impl Keyspace {
             return Box::pin(self.delete_parts(parts, delete.prev_kv, shown)).await;
         }
         let txn = if_nothing_there(op, over);
-        // One level deeper than what was checked.
+        // Revalidate, because the wrapper adds a nesting level.
         check_txn(&txn, usize::MAX)?;
         let (result, at) = match self.write_while_held(Op::Txn(txn), shown.fence).await? {
             (Outcome::Txn(result), at) => (result, at),
@@ -140,7 +140,7 @@ impl Keyspace {
 
     async fn write_while_held(&self, op: Op, fence: Option<Sequencer>) -> Result<(Outcome, Stamp)> {
         if let Some(sequencer) = fence {
-            // Rare and large: room for it in each write would cost all of them.
+            // Boxed, so that this rare, large future does not enlarge that of every write.
             return Box::pin(self.run_fenced(&sequencer, op)).await;
         }
         let command = match op {

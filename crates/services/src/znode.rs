@@ -1,10 +1,10 @@
-//! ZooKeeper's tree and its sessions, for whoever speaks its protocol.
+//! ZooKeeper's tree and sessions, for use by the protocol layer.
 //!
-//! A session is a lease with a record. Whoever carries it on writes the record again, and its writes
-//! name that revision: so what is late from an earlier connection does nothing.
+//! A session is a lease with a record. A connection that resumes the session rewrites the record,
+//! and its writes carry that revision, which fences off late writes from earlier connections.
 //!
-//! **Rights**: a path is read and written by whoever may do so with the key
-//! `synod/zookeeper/PATH`, which holds nothing.
+//! **Permissions**: access to a path requires the same access to the placeholder key
+//! `synod/zookeeper/PATH`.
 
 use crate::access::{Action, ResourcePolicy, allows};
 use crate::delegation::Needs;
@@ -24,35 +24,37 @@ use synod_mvcc::{
     znode_counts_key, znode_ids_key, znode_key, znode_of_key, znode_session_key, znode_stat,
 };
 
-/// What stands before a path where users get rights.
+/// The prefix of the placeholder keys on which users are granted permissions.
 const RIGHTS: &str = "synod/zookeeper";
-/// A client is heard so much longer than it was promised, as part of that: its renewals wait for others.
+/// A session's TTL exceeds its timeout by the timeout divided by this, because renewals are
+/// batched.
 const GRACE_PART: u64 = 8;
 /// Children are read in pages, because each key repeats the path of the parent.
 const PAGE_PAIRS: usize = 256;
 const PAGE_BYTES: usize = 256 << 10;
 
-/// By which a client proves that a session is its own.
+/// The secret with which a client proves that it owns a session.
 pub type Password = [u8; 16];
 
 /// A session on one connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Session {
-    /// Its number.
+    /// The session ID.
     pub id: i64,
-    /// How long its client may be silent, ms.
+    /// The session timeout in milliseconds.
     pub timeout_ms: u32,
-    /// The revision at which this connection took it over.
+    /// The revision at which this connection attached to the session.
     attached: i64,
 }
 
 impl Session {
-    /// Whether another connection has taken it over, if its record was written then.
+    /// Returns whether a write to the session's record at `revision` means that another connection
+    /// took over.
     pub fn is_taken_by(&self, revision: i64) -> bool {
         revision > self.attached
     }
 
-    /// So often its client's being there has to be told.
+    /// Returns the interval at which to renew the lease while the client is active.
     pub fn renew_every_ms(&self) -> u64 {
         u64::from(self.timeout_ms) / (2 * GRACE_PART)
     }
@@ -62,7 +64,7 @@ fn to_use(path: &[u8], right: Right) -> (KeyRange, Right) {
     (one([RIGHTS.as_bytes(), path].concat()), right)
 }
 
-/// The keys that stand for all descendants of a znode.
+/// Returns the placeholder keys of all descendants of a znode.
 fn descendants(path: &[u8]) -> KeyRange {
     let path = path.strip_suffix(b"/").unwrap_or(path);
     prefix_range(&[RIGHTS.as_bytes(), path, b"/"].concat())
@@ -94,23 +96,23 @@ pub fn may_read_below(cell: &Keyspace, path: &[u8]) -> bool {
     roles_allow(cell, || (descendants(path), Right::Read))
 }
 
-/// What stands in a session's record: its time-out, and what its password is known by.
+/// Encodes a session's record: its timeout and the hash of its password.
 fn record(timeout_ms: u32, password: &Password) -> Bytes {
     [&timeout_ms.to_be_bytes()[..], &Sha256::digest(password)[..]].concat().into()
 }
 
-/// What says by which ids a session's client is known.
+/// Returns the put that stores a session's identities.
 fn put_ids(session: i64, ids: &[AuthId]) -> Op {
     put(znode_ids_key(session), encode_ids(ids), session)
 }
 
-/// Opens a session for a client that may be silent for so long, and is known by these ids.
+/// Opens a session with this timeout and these identities.
 pub async fn open(cell: &Keyspace, timeout_ms: u32, ids: &[AuthId]) -> Result<(Session, Password)> {
     let opened = async {
         found_tree(cell).await?;
         let mut password = [0; 16];
         for half in password.chunks_mut(8) {
-            // Of 63 random bits each.
+            // Each half has 63 random bits.
             half.copy_from_slice(&random_id()?.to_be_bytes());
         }
         let ms = u64::from(timeout_ms);
@@ -124,7 +126,7 @@ pub async fn open(cell: &Keyspace, timeout_ms: u32, ids: &[AuthId]) -> Result<(S
     cell.delegate(Needs::new(), 0, opened).await
 }
 
-/// The first session makes the tree, once all members know what that is.
+/// Creates the tree for the first session, once all members support znodes.
 async fn found_tree(cell: &Keyspace) -> Result<()> {
     let is_there =
         |cell: &Keyspace| -> Result<bool> { Ok(Tree::now(cell).pair(znode_key(b"/"))?.is_some()) };
@@ -135,7 +137,7 @@ async fn found_tree(cell: &Keyspace) -> Result<()> {
     if is_there(cell)? {
         return Ok(());
     }
-    // A member that does not know a command would stop at it.
+    // A member would halt on a command that it does not know.
     if let Some(behind) = cell.handle().behind_on_znodes().await.first() {
         return Err(Error::Precondition(format!("ZooKeeper's tree has to wait: {behind}")));
     }
@@ -143,12 +145,12 @@ async fn found_tree(cell: &Keyspace) -> Result<()> {
     cell.agree(&Command::Znodes(nothing)).await.map(drop)
 }
 
-/// Whether a session's record was written last then.
+/// Returns the condition that a session's record was last written at `revision`.
 fn is_written_at(session: i64, revision: i64) -> Vec<Compare> {
     vec![written_at(znode_session_key(session), revision)]
 }
 
-/// Carries a session on, on another connection; `None`: it is over, or the password is wrong.
+/// Resumes a session on a new connection. Returns `None` if it has ended or the password is wrong.
 pub async fn resume(
     cell: &Keyspace,
     id: i64,
@@ -172,7 +174,7 @@ pub async fn resume(
                 Ok((done, at)) if done.succeeded => {
                     return Ok(Some(Session { id, timeout_ms, attached: at.revision }));
                 }
-                // Another connection was faster: this one is the later.
+                // Another connection resumed first. Retry, since the later connection wins.
                 Ok(_) => {}
                 Err(e) if e.kind() == Kind::NotFound => return Ok(None),
                 Err(e) => return Err(e),
@@ -182,40 +184,40 @@ pub async fn resume(
     cell.delegate(Needs::new(), 0, resumed).await
 }
 
-/// The session's client is known by these ids from now on; `false`: the session is over, or another
-/// connection's.
+/// Replaces the session's identities. Returns `false` if the session has ended or moved to another
+/// connection.
 pub async fn identify(cell: &Keyspace, session: &Session, ids: &[AuthId]) -> Result<bool> {
     let same = is_written_at(session.id, session.attached);
     let written = cell.run(change_if(same, vec![put_ids(session.id, ids)]));
     Ok(cell.delegate(Needs::new(), 0, written).await?.0.succeeded)
 }
 
-/// The renewal may wait so long for others.
+/// Renews the lease, with a batching delay of at most `patience`.
 async fn renew(cell: &Keyspace, id: i64, patience: Duration) -> Result<i64> {
     let [ttl] = renew_together(cell, [id], patience).await?;
     Ok(ttl)
 }
 
-/// The session's client was heard; whether the session still lives.
+/// Renews a session after client activity, and returns whether it is still alive.
 pub async fn keep_alive(cell: &Keyspace, session: &Session) -> Result<bool> {
     let patience = patience(i64::from(session.timeout_ms / 1_000));
     let renewed = renew(cell, session.id, patience);
     Ok(cell.delegate(Needs::new(), 0, renewed).await? != 0)
 }
 
-/// Whether the session is still this connection's, as far as this member knows.
+/// Returns whether this connection still owns the session, according to local state.
 pub fn is_own(cell: &Keyspace, session: &Session) -> Result<bool> {
     let found = Tree::now(cell).pair(znode_session_key(session.id))?;
     Ok(found.is_some_and(|kv| kv.mod_revision == session.attached))
 }
 
-/// Ends a session with its ephemeral nodes; gives the revision then.
+/// Closes a session and deletes its ephemeral znodes. Returns the resulting revision.
 pub async fn close(cell: &Keyspace, session: &Session) -> Result<i64> {
     Ok(cell.delegate(Needs::new(), 0, revoke(cell, session.id)).await?.revision)
 }
 
-/// Has all of these agreed on together. [`Kind::NotFound`]: the session is over, or another
-/// connection's.
+/// Commits these requests in one command. Fails with [`Kind::NotFound`] if the session has ended or
+/// moved to another connection.
 pub async fn write(
     cell: &Keyspace,
     session: &Session,
@@ -241,24 +243,25 @@ pub async fn write(
     cell.delegate(needs, 0, agreed).await
 }
 
-/// A node.
+/// A znode.
 #[derive(Clone, Debug)]
 pub struct Node {
-    /// How ZooKeeper describes it.
+    /// The znode's stat.
     pub stat: ZnodeStat,
-    /// Who may do what with it.
+    /// The znode's ACL.
     pub acl: Acl,
     pair: KeyValue,
 }
 
 impl Node {
-    /// Its data.
+    /// Returns the znode's data.
     pub fn data(&self) -> Option<Bytes> {
         Znode::decode(&self.pair.value).unwrap_or_default().data
     }
 }
 
-/// A node's ACL at a revision (0: now), if it was not always open to all.
+/// Returns a znode's ACL at a revision (0 for the latest), or `None` if it has always been open to
+/// all.
 fn kept_acl(
     published: &Published<HostView>,
     path: &[u8],
@@ -270,7 +273,7 @@ fn kept_acl(
     Ok(kept.transpose().map_err(StoreError::from)?)
 }
 
-/// Who might do what with a node when a revision was written.
+/// Returns a znode's ACL as of a revision.
 pub fn acl_then(member: &Handle, path: &[u8], revision: i64) -> Result<Acl> {
     Ok(kept_acl(&member.published(), path, revision)?.unwrap_or_default().acl)
 }
@@ -310,24 +313,24 @@ impl Names {
     }
 }
 
-/// The tree as this member has it at one moment.
+/// A point-in-time view of the tree on this member.
 pub struct Tree {
     cell: Keyspace,
     published: Arc<Published<HostView>>,
 }
 
 impl Tree {
-    /// That of now.
+    /// Returns a view of the current tree.
     pub fn now(cell: &Keyspace) -> Tree {
         Tree { cell: cell.clone(), published: cell.handle().published() }
     }
 
-    /// Its revision.
+    /// Returns the view's revision.
     pub fn revision(&self) -> i64 {
         self.published.revision()
     }
 
-    /// How many nodes there are.
+    /// Returns the number of znodes.
     pub fn count(&self) -> Result<i64> {
         let request =
             RangeRequest { range: every_znode(), count_only: true, ..RangeRequest::default() };
@@ -339,7 +342,7 @@ impl Tree {
         Ok(self.published.range(&request)??.kvs.pop())
     }
 
-    /// The node there, if whoever asks may read it.
+    /// Returns the znode at `path`, if the caller may read it.
     pub async fn node(&self, path: &[u8]) -> Result<Option<Node>> {
         let look = async {
             let Some(pair) = self.pair(znode_key(path))? else { return Ok(None) };
@@ -351,8 +354,8 @@ impl Tree {
         self.cell.delegate(vec![to_use(path, Right::Read)], 0, look).await
     }
 
-    /// The first names of a node's children. The list ends after `count_max` names, or with the name that
-    /// takes it over `bytes_max`, counting four bytes more for each.
+    /// Returns the names of a znode's children. The list ends after `count_max` names, or with the
+    /// name that takes it over `bytes_max`, counting four extra bytes per name.
     pub async fn children(
         &self,
         path: &[u8],
@@ -373,7 +376,7 @@ impl Tree {
         self.cell.delegate(vec![to_use(path, Right::Read)], 0, list).await
     }
 
-    /// How many nodes are below it, at any depth.
+    /// Counts all descendants of a znode.
     pub async fn count_below(&self, path: &[u8]) -> Result<i64> {
         let count = async {
             let mut all = 0;

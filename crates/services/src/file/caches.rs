@@ -1,4 +1,4 @@
-//! What clients with caches are told, and what they answer.
+//! The server side of file cache invalidation.
 
 use crate::{Answers, Error, Keyspace, Result, Stamp};
 use bytes::Bytes;
@@ -9,16 +9,17 @@ use synod_coord::txn::one;
 use synod_mvcc::RangeRequest;
 use tokio::sync::mpsc::Sender;
 
-/// Most registrations that one call gives up.
+/// Maximum registrations released per call.
 const RELEASES_MAX: usize = 128;
 
-/// Tells a session of the caller's which of its registrations writers wait for, until it is over.
+/// Streams the registrations of the caller's session that writers are waiting for, until the
+/// session ends.
 pub fn invalidations(cell: &Keyspace, session: i64) -> Answers<(Registration, Stamp)> {
     let tell = move |cell, tx| async move { tell_invalidations(&cell, session, &tx).await };
     cell.answers(Vec::new(), session, tell)
 }
 
-/// Each mark is looked at once: while it stands nobody new is registered.
+/// Handles each mark once, since a mark blocks new registrations.
 async fn tell_invalidations(
     cell: &Keyspace,
     session: i64,
@@ -58,7 +59,7 @@ async fn tell_invalidations(
     }
 }
 
-/// A session of the caller's gives registrations up.
+/// Releases registrations of the caller's session.
 pub async fn release(cell: &Keyspace, session: i64, all: &[Registration]) -> Result<Stamp> {
     let release = async {
         if all.len() > RELEASES_MAX {

@@ -1,6 +1,6 @@
-//! What happens to a node, its children and its lock: told from the difference between
-//! what was last seen and what is now. So nothing is told that is not so (or was so a
-//! moment ago), and whoever is slow is told less, not later.
+//! Events for a node, its children and its lock, derived by diffing the previous and current
+//! states. Every event therefore reflects a recent state, and a slow client gets coalesced events
+//! instead of delayed ones.
 
 use super::node_path;
 use crate::error::STOPPED;
@@ -15,46 +15,46 @@ use synod_coord::{
 use synod_mvcc::{KeyRange, KeyValue, RangeRequest, Right};
 use tokio::sync::mpsc::Sender;
 
-/// Something that happened. Generations are those of the contents; 0: there is no node.
+/// A file event. The numbers are content generations, and 0 means that the node does not exist.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
-    /// From now on events are told; the node is of this generation.
+    /// The stream has started, with the node at this generation.
     Begun(i64),
-    /// The node was made.
+    /// The node was created.
     Created(i64),
-    /// Its contents were written.
+    /// The node's contents were written.
     Changed(i64),
-    /// It is no more.
+    /// The node was deleted.
     Deleted,
-    /// A child was made, by its name.
+    /// The named child was created.
     ChildAdded(String, i64),
     /// A child's contents were written.
     ChildChanged(String, i64),
-    /// A child is no more.
+    /// The named child was deleted.
     ChildRemoved(String),
-    /// Somebody holds the node's lock: by what, and who.
+    /// The node's lock was acquired, with this sequencer and owner.
     LockAcquired(Sequencer, String),
-    /// Somebody waits for it.
+    /// This owner is waiting for the node's lock.
     LockConflict(String),
-    /// Another member leads the cell: events may have been left out.
+    /// The cell's leader has changed, so events may have been missed.
     FailedOver,
 }
 
 /// Instance and generation of a node.
 type Version = (i64, i64);
 
-/// What there is to tell of.
+/// The observed state of a node, its children and its lock.
 #[derive(Default)]
 struct Seen {
     node: Option<Version>,
     children: BTreeMap<String, Version>,
-    /// By token: who holds the lock, and who waits for it.
+    /// The lock's holders and waiters, by token.
     holders: BTreeMap<i64, Contender>,
     waiters: BTreeMap<i64, Contender>,
 }
 
 impl Seen {
-    /// What must have happened to come from here to `now`.
+    /// Returns the events that lead from this state to `now`.
     fn changes(&self, now: &Seen, name: &[u8]) -> Vec<Event> {
         let mut events = Vec::new();
         match (self.node, now.node) {
@@ -91,7 +91,7 @@ impl Seen {
     }
 }
 
-/// A node as this member has it, not older than the stamp's revision.
+/// Reads a node's state from this member, at the stamp's revision or later.
 async fn see(cell: &Keyspace, path: &FilePath) -> Result<(Seen, Stamp)> {
     let at = cell.stamp_now();
     let key = KeyRange { key: path.key(), end: Bytes::new() };
@@ -118,7 +118,7 @@ async fn see(cell: &Keyspace, path: &FilePath) -> Result<(Seen, Stamp)> {
     Ok((Seen { node, children, holders: held, waiters }, at))
 }
 
-/// Tells what happens to a node, its children and its lock.
+/// Streams the events of a node, its children and its lock.
 pub fn events(cell: &Keyspace, path: &str) -> Result<Answers<(Event, Stamp)>> {
     let path = node_path(path)?;
     let needs = vec![(key_of_file(&path), Right::Read), (keys_below_file(&path), Right::Read)];
@@ -134,8 +134,7 @@ async fn tell_events(
     let mut leader = cell.leadership();
     leader.mark_unchanged();
     cell.barrier().await?;
-    // The one that answered; what is followed is looked at only now and then, and
-    // may not have heard of it.
+    // Read the leader directly, because the polled `leader` channel may be stale.
     let mut led_by = (cell.handle().term(), cell.handle().leader().map_or(0, |l| l.0));
     let (mut seen, mut at) = see(cell, path).await?;
     let mut news = vec![Event::Begun(seen.node.map_or(0, |(_, generation)| generation))];
@@ -156,7 +155,7 @@ async fn tell_events(
             () = tx.closed() => return Ok(()),
         }
         let leads = *leader.borrow_and_update();
-        // While nobody is known to lead there is nothing to tell yet.
+        // Report a failover only once the new leader is known.
         if leads.1 != 0 && leads.1 != led_by.1 {
             let over = led_by.1 != 0;
             led_by = leads;

@@ -1,5 +1,4 @@
-//! Small files: the rules are those of [`synod_coord::file`]; here they meet the
-//! keyspace.
+//! The small file service, which applies the rules of [`synod_coord::file`] to the keyspace.
 
 mod caches;
 mod events;
@@ -19,27 +18,27 @@ use synod_coord::{holders, key_of_file, keys_below_file};
 use synod_metrics::Counter;
 use synod_mvcc::{RangeRequest, RangeResult, Right};
 
-/// What this member counts of files.
+/// This member's file metrics.
 #[derive(Default)]
 pub struct FileMetrics {
-    /// Registrations for caches that were made.
+    /// Cache registrations created.
     pub registrations: Counter,
-    /// Those that were asked for and not made.
+    /// Cache registrations requested but not granted.
     pub uncached: Counter,
-    /// Registrations that caches were told to give up.
+    /// Invalidations sent to caches.
     pub invalidations: Counter,
-    /// Writes that found caches in their way.
+    /// Writes that had to wait for caches.
     pub waits: Counter,
-    /// Those that waited in vain.
+    /// Writes that timed out waiting for caches.
     pub in_vain: Counter,
 }
 
-/// Reads a path.
+/// Parses a path.
 pub fn path(text: &str) -> Result<FilePath> {
     text.parse().map_err(|e| Error::Invalid(format!("{text:?} is {e}")))
 }
 
-/// Reads a path of a node: not the root's.
+/// Parses a path, rejecting the root.
 pub fn node_path(text: &str) -> Result<FilePath> {
     let path = path(text)?;
     if path.is_root() {
@@ -48,15 +47,15 @@ pub fn node_path(text: &str) -> Result<FilePath> {
     Ok(path)
 }
 
-/// An object as it was read.
+/// The result of reading an object.
 struct Look {
     seen: Cached,
-    /// The revision of the registration that was made; or 0.
+    /// The revision of the new cache registration, or 0.
     registered: i64,
     at: Stamp,
 }
 
-/// Reads an object, and registers a session for it if one is named.
+/// Reads an object, and registers `session` for it unless that is 0.
 async fn look_at(cell: &Keyspace, object: &Object, session: i64) -> Result<Look> {
     if session == 0 {
         cell.barrier().await?;
@@ -77,7 +76,7 @@ async fn look_at(cell: &Keyspace, object: &Object, session: i64) -> Result<Look>
     Ok(Look { seen, registered: if registered { at.revision } else { 0 }, at })
 }
 
-/// Reads the children behind a name, so many at most; and whether there are more.
+/// Reads at most `limit` children after the name `after`, and returns whether more remain.
 async fn look_at_page(
     cell: &Keyspace,
     children: &Object,
@@ -102,20 +101,20 @@ fn whole(object: &Object, found: &RangeResult) -> Result<Cached> {
     looked(object, found).map_err(|e| Error::Damaged(e.to_string()))
 }
 
-/// A node as it was read.
+/// The result of reading a node.
 #[derive(Clone, Debug)]
 pub struct Got {
-    /// The node; `None`: there is none.
+    /// The node, or `None` if it does not exist.
     pub node: Option<Node>,
-    /// The token by which its lock is held, if that was asked for; 0: nobody holds it.
+    /// The fencing token of the node's lock if requested, or 0 if the lock is free.
     pub lock_generation: i64,
-    /// The revision of the registration for a cache that was made; or 0.
+    /// The revision of the new cache registration, or 0.
     pub registered: i64,
-    /// As of when.
+    /// The response header.
     pub at: Stamp,
 }
 
-/// Reads a node. `cache_for`: the session that caches it, or 0.
+/// Reads a node. `cache_for` is the session that caches it, or 0.
 pub async fn get(cell: &Keyspace, path: &str, cache_for: i64, with_lock: bool) -> Result<Got> {
     let path = node_path(path)?;
     let needs = vec![(key_of_file(&path), Right::Read)];
@@ -139,16 +138,16 @@ pub async fn get(cell: &Keyspace, path: &str, cache_for: i64, with_lock: bool) -
     cell.delegate(needs, cache_for, get).await
 }
 
-/// Which children of a node are asked for.
+/// A request to list a node's children.
 #[derive(Clone, Debug, Default)]
 pub struct Names {
-    /// The node's path; empty: the root.
+    /// The node's path, which is empty for the root.
     pub path: String,
     /// The session that caches them, or 0.
     pub cache_for: i64,
-    /// So many at most; 0: all.
+    /// Maximum number of children, or 0 for all.
     pub limit: i64,
-    /// Those behind this name.
+    /// The name after which to start.
     pub after: String,
 }
 
@@ -157,11 +156,11 @@ pub struct Names {
 pub struct Listed {
     /// The children.
     pub children: Vec<Child>,
-    /// The revision of the registration for a cache that was made; or 0.
+    /// The revision of the new cache registration, or 0.
     pub registered: i64,
-    /// Whether there are more behind them.
+    /// Whether more children follow.
     pub more: bool,
-    /// As of when.
+    /// The response header.
     pub at: Stamp,
 }
 

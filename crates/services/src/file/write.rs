@@ -1,4 +1,4 @@
-//! A write, from the request to its end.
+//! Executes file writes and deletes.
 
 use super::node_path;
 use crate::access::spawn;
@@ -14,15 +14,15 @@ use synod_coord::{Sequencer, key_of_file};
 use synod_mvcc::{KeyRange, RangeRequest, Right};
 use tokio::time::Instant;
 
-/// For how long a write waits for caches that do not answer: longer than a session
-/// lives by default, so that a client that died is not in the way.
+/// The default timeout for unresponsive caches. It exceeds the default session TTL, so a dead
+/// client cannot fail a write.
 const WAIT_MS: u64 = 15_000;
-/// The longest that may be asked for.
+/// The maximum timeout that a client may request.
 const WAIT_MS_MAX: u64 = 60_000;
-/// By how much marks outlive the wait.
+/// The seconds by which marks outlive the timeout.
 const MARKS_MORE_S: i64 = 5;
 
-/// The lease of a write's marks, ended with the write.
+/// The lease of a write's marks, revoked on drop.
 struct Marks {
     cell: Keyspace,
     lease: i64,
@@ -35,7 +35,7 @@ impl Drop for Marks {
             return;
         }
         spawn(async move {
-            // Otherwise it ends by itself a little later.
+            // If this fails, the lease expires shortly anyway.
             if let Err(e) = lease::revoke(&cell, id).await {
                 tracing::debug!(error = %e, "ending the marks of a write failed");
             }
@@ -43,14 +43,14 @@ impl Drop for Marks {
     }
 }
 
-/// What came of a write.
+/// The result of a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Written {
-    /// The contents' generation.
+    /// The new content generation.
     pub generation: i64,
-    /// Whether it made or ended a node.
+    /// Whether the node was created or deleted.
     pub names_changed: bool,
-    /// When.
+    /// The response header.
     pub at: Stamp,
 }
 
@@ -62,7 +62,7 @@ fn wait(ms: u64) -> Result<Duration> {
     }
 }
 
-/// What whoever writes a file needs; the lock too, if he shows that he holds one.
+/// Returns the permissions for writing a file, including read access to the sequencer's lock.
 fn to_write(path: &FilePath, sequencer: Option<&Sequencer>) -> Needs {
     let mut needs = vec![(key_of_file(path), Right::Write)];
     needs.extend(sequencer.into_iter().flat_map(|s| to_see(&s.name)));
@@ -76,24 +76,24 @@ async fn check_mode(cell: &Keyspace, sequencer: Option<&Sequencer>) -> Result<()
     }
 }
 
-/// New contents of a node.
+/// A request to write a node's contents.
 #[derive(Clone, Debug, Default)]
 pub struct Set {
-    /// Its path.
+    /// The node's path.
     pub path: String,
     /// The contents.
     pub contents: Bytes,
     /// Seal the contents. A file that is secret stays so until it is deleted.
     pub secret: bool,
-    /// What is expected of the node.
+    /// The precondition.
     pub expect: Expect,
-    /// The session that the node ends with, or 0.
+    /// The owning session for an ephemeral node, or 0.
     pub session: i64,
-    /// Only while its holder holds its lock.
+    /// If set, the write succeeds only while this sequencer is valid.
     pub sequencer: Option<Sequencer>,
-    /// The nodes above it are made, too.
+    /// Whether to create missing ancestors.
     pub parents: bool,
-    /// How long caches are waited for, ms; 0: as long as is usual.
+    /// The timeout for cache invalidation in milliseconds, or 0 for the default.
     pub wait_ms: u64,
 }
 
@@ -112,10 +112,10 @@ async fn set_any(cell: &Keyspace, path: FilePath, r: Set) -> Result<Written> {
     check_mode(cell, r.sequencer.as_ref()).await?;
     let until = Instant::now() + wait(r.wait_ms)?;
     let contents = stored_contents(cell, &path, &r).await?;
-    // A node that has a generation has nodes above it, too.
+    // An expected generation implies that the node and its ancestors exist.
     if r.parents && !matches!(r.expect, Expect::Generation(_)) {
         if r.session != 0 {
-            // Nothing is made for a session that is over.
+            // Do not create ancestors for an expired session.
             session::known(cell, r.session).await?;
         }
         make_parents(cell, &path, r.sequencer.as_ref(), until).await?;
@@ -130,7 +130,7 @@ async fn stored_contents(cell: &Keyspace, path: &FilePath, r: &Set) -> Result<By
     // Contents that look sealed are sealed, or a read would try to open them.
     let mut secret = r.secret || is_sealed(&r.contents);
     if secret || cell.sealer().state() != State::NoKey {
-        // The file may have become secret, or the cluster sealed, by way of another member.
+        // Another member may have made the file secret or sealed the cluster.
         cell.barrier().await?;
         let (found, _) = cell.read_one(path.key()).await?;
         secret |= found.is_some_and(|kv| Node::decode(&kv).is_ok_and(|n| is_sealed(&n.contents)));
@@ -145,16 +145,16 @@ async fn stored_contents(cell: &Keyspace, path: &FilePath, r: &Set) -> Result<By
     cell.sealer().seal(&path.key(), &r.contents)
 }
 
-/// The end of a node.
+/// A request to delete a node.
 #[derive(Clone, Debug, Default)]
 pub struct Delete {
-    /// Its path.
+    /// The node's path.
     pub path: String,
-    /// What is expected of it.
+    /// The precondition.
     pub expect: Expect,
-    /// Only while its holder holds its lock.
+    /// If set, the delete succeeds only while this sequencer is valid.
     pub sequencer: Option<Sequencer>,
-    /// How long caches are waited for, ms; 0: as long as is usual.
+    /// The timeout for cache invalidation in milliseconds, or 0 for the default.
     pub wait_ms: u64,
 }
 
@@ -172,8 +172,8 @@ pub async fn delete(cell: &Keyspace, r: Delete) -> Result<Written> {
     cell.delegate(needs, 0, delete).await
 }
 
-/// Makes the nodes above a path that there are not, from the top; each of them only
-/// while the sequencer, if there is one, is good.
+/// Creates the missing ancestors of a path, top down. Each creation is fenced by `sequencer`, if
+/// given.
 async fn make_parents(
     cell: &Keyspace,
     path: &FilePath,
@@ -198,7 +198,7 @@ async fn make_parents(
     Ok(())
 }
 
-/// Whether this member knows the key.
+/// Returns whether the key exists on this member.
 async fn is_key(cell: &Keyspace, key: Bytes) -> Result<bool> {
     let range = KeyRange { key, end: Bytes::new() };
     let one = RangeRequest { range, keys_only: true, ..RangeRequest::default() };
@@ -251,7 +251,7 @@ async fn write_file(cell: &Keyspace, write: Write, until: Instant) -> Result<Wri
     }
 }
 
-/// Returns when nobody is registered for these any more.
+/// Waits until these objects have no registrations.
 async fn quiet(cell: &Keyspace, objects: &[Object]) -> Result<()> {
     for object in objects {
         loop {
@@ -272,7 +272,7 @@ async fn quiet(cell: &Keyspace, objects: &[Object]) -> Result<()> {
     Ok(())
 }
 
-/// How many registrations there are for these, and the session of one.
+/// Returns the number of registrations for these objects, and one registered session.
 async fn registered(cell: &Keyspace, objects: &[Object]) -> Result<(i64, i64)> {
     let (mut count, mut session) = (0, 0);
     for object in objects {
@@ -285,7 +285,7 @@ async fn registered(cell: &Keyspace, objects: &[Object]) -> Result<(i64, i64)> {
     Ok((count, session))
 }
 
-/// Caches did not answer.
+/// Creates the error for caches that did not release in time.
 fn in_vain(path: &FilePath, (count, session): (i64, i64)) -> Error {
     let path = path.as_str();
     Error::TimedOut(format!(

@@ -1,5 +1,5 @@
-//! Wrong passwords: whoever sends some has to pause, and his hashes wait for each other, so that
-//! others can log in meanwhile.
+//! Throttles password guessing. Repeated failures cause exponential backoff, and each address
+//! hashes one password at a time, so other clients can still log in.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
-/// The first pause; each wrong one after it doubles it.
+/// The initial backoff, which doubles with each further failure.
 const PAUSE: Duration = Duration::from_secs(1);
-/// What was wrong so long ago is forgotten.
+/// The age at which failures are forgotten.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
-/// Most users and addresses that are remembered.
+/// Maximum number of tracked (user, address) pairs.
 const KEPT: usize = 10_000;
-/// Most requests of one address that wait for a hash.
+/// Maximum requests per address that wait for hashing.
 const WAITING_MAX: usize = 32;
 
 /// Wrong passwords for one user from one address.
@@ -23,23 +23,23 @@ struct Wrong {
     last: Instant,
 }
 
-/// Why a password is not taken.
+/// The reason a password was rejected.
 #[derive(Clone, Copy)]
 pub(super) enum Refused {
-    /// It is not the user's, or there is no such user.
+    /// The password is wrong or the user does not exist.
     Wrong,
-    /// The user has to wait before the next one from there.
+    /// The user is in backoff for this address.
     Paused,
-    /// Too many others of this address wait for an answer.
+    /// Too many requests from this address are waiting.
     Busy,
 }
 
-/// The same in the metrics, in this order.
+/// The metric labels, in the order of [`Refused`].
 const REASONS: [&str; 3] = ["wrong", "paused", "busy"];
 
-/// See the file's header.
+/// The tracker of failed logins.
 pub(super) struct Attempts {
-    /// So many wrong ones in a row cost nothing: people mistype.
+    /// The consecutive failures allowed without backoff, to tolerate typos.
     free: u32,
     pause_max: Duration,
     refused: [AtomicU64; REASONS.len()],
@@ -52,7 +52,8 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Attempts {
-    /// After so many wrong passwords pauses begin, which grow to so many seconds.
+    /// Creates a tracker whose backoff starts after `free` failures and grows to `pause_max_s`
+    /// seconds.
     pub fn new(free: u32, pause_max_s: u64) -> Attempts {
         Attempts {
             free,
@@ -63,18 +64,18 @@ impl Attempts {
         }
     }
 
-    /// Counts a password that was not taken.
+    /// Counts a rejected password.
     pub fn refuse(&self, why: Refused) {
         self.refused[why as usize].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// How many were not taken, by reason.
+    /// Returns the number of rejected passwords, by reason.
     pub fn refused(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let counts = self.refused.iter().map(|count| count.load(Ordering::Relaxed));
         REASONS.into_iter().zip(counts)
     }
 
-    /// How long this user has to wait before he may send a password from there.
+    /// Returns the remaining backoff for this user and address.
     pub fn pause(&self, user: &str, from: IpAddr, now: Instant) -> Option<Duration> {
         let wrong = lock(&self.wrong);
         let known = wrong.get(&(user.to_owned(), from))?;
@@ -83,7 +84,7 @@ impl Attempts {
         (known.last + pause).checked_duration_since(now).filter(|left| !left.is_zero())
     }
 
-    /// A password was right, or not.
+    /// Records the result of a password check.
     pub fn tried(&self, user: &str, from: IpAddr, right: bool, now: Instant) {
         let (mut wrong, key) = (lock(&self.wrong), (user.to_owned(), from));
         if right {
@@ -104,10 +105,11 @@ impl Attempts {
         *known = Wrong { count: if old { 1 } else { known.count + 1 }, last: now };
     }
 
-    /// Where hashes of an address wait for each other; `None`: too many do.
+    /// Returns the semaphore that serializes an address's hashing, or `None` if too many requests
+    /// are waiting.
     pub fn line(&self, from: IpAddr) -> Option<Arc<Semaphore>> {
         let mut lines = lock(&self.lines);
-        // Nobody waits in a line that only this map knows.
+        // Drop semaphores that only this map references.
         lines.retain(|_, line| Arc::strong_count(line) > 1);
         let line = lines.entry(from).or_insert_with(|| Arc::new(Semaphore::new(1)));
         (Arc::strong_count(line) <= WAITING_MAX).then(|| line.clone())

@@ -14,7 +14,7 @@ use synod_net::Signer;
 const ONLY_VERIFIES: Error =
     Error::Etcd(Kind::FailedPrecondition, "auth: token signing attempted with verify-only key");
 
-/// What such tokens are signed with, and how long they are good.
+/// The signing key and TTL for JSON Web Tokens.
 pub struct Jwt {
     signer: Signer,
     ttl: Duration,
@@ -31,7 +31,7 @@ struct Head {
     alg: String,
 }
 
-/// Numbers as RFC 7519 and others' programs have them: with fractions.
+/// A token's claims. Numbers may be fractional, as RFC 7519 allows and other issuers use.
 #[derive(Deserialize)]
 struct Claims {
     username: String,
@@ -44,18 +44,18 @@ impl Claims {
     fn is_good(&self, now_s: f64) -> bool {
         let in_time =
             self.exp.is_none_or(|end| end > now_s) && self.nbf.is_none_or(|from| from <= now_s);
-        // There is no user without a name.
+        // An empty user name is never valid.
         in_time && !self.username.is_empty()
     }
 }
 
 impl Jwt {
-    /// Tokens that are good for so long.
+    /// Creates an issuer of tokens that are valid for `ttl`.
     pub fn new(signer: Signer, ttl: Duration) -> Jwt {
         Jwt { signer, ttl }
     }
 
-    /// A token for a user, with his rights as they are now.
+    /// Issues a token for a user at the current user revision.
     pub(super) fn make(&self, users: &Users, name: &str) -> Result<String> {
         let head = serde_json::json!({"alg": self.signer.method(), "typ": "JWT"});
         let exp = now_s() + self.ttl.as_secs();
@@ -67,8 +67,8 @@ impl Jwt {
         Ok(format!("{text}.{}", encode(&signature)))
     }
 
-    /// Whose token this is. One from before a change of users is refused: the client asks for
-    /// another.
+    /// Verifies a token and returns its user name. Rejects a token from before a change of users,
+    /// so that the client requests a new one.
     pub(super) fn read(&self, users: &Users, token: &str) -> Result<String> {
         let claims = self.claims(token).ok_or(INVALID_TOKEN)?;
         if claims.revision < users.revision as f64 {
@@ -82,7 +82,7 @@ impl Jwt {
         let (head, claims) = text.split_once('.')?;
         let decode = |text: &str| BASE64_URL_SAFE_NO_PAD.decode(text).ok();
         let head: Head = serde_json::from_slice(&decode(head)?).ok()?;
-        // Whoever sends a token must not choose how it is checked.
+        // The sender must not choose the verification algorithm.
         if head.alg != self.signer.method()
             || !self.signer.is_good(text.as_bytes(), &decode(signature)?)
         {

@@ -1,4 +1,4 @@
-//! Who somebody is: a user shows it by a password, or by a token that he got for one.
+//! Authenticates users by password or by token.
 
 mod attempts;
 mod jwt;
@@ -20,14 +20,15 @@ use synod_mvcc::Users;
 use tokens::{Remembered, Tokens};
 use tokio::sync::Semaphore;
 
-/// Passwords that are hashed at a time.
+/// Maximum number of concurrent password hashes.
 const HASHES: usize = 2;
 
 const INVALID_TOKEN: Error = Error::Etcd(Kind::Unauthenticated, "etcdserver: invalid auth token");
 const NOT_ENABLED: Error =
     Error::Etcd(Kind::FailedPrecondition, "etcdserver: authentication is not enabled");
 
-/// A password was not the user's, or there is no such user: nobody is told which.
+/// The error for both a wrong password and an unknown user, so that the message does not reveal
+/// which.
 pub const WRONG_PASSWORD: Error = Error::Etcd(
     Kind::InvalidArgument,
     "etcdserver: authentication failed, invalid user ID or password",
@@ -37,18 +38,18 @@ fn now_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs())
 }
 
-/// How passwords and tokens are taken.
+/// The settings for passwords and tokens.
 #[derive(Clone, Debug)]
 pub struct LoginConfig {
-    /// Work of a password's hash: its logarithm (etcd's --bcrypt-cost).
+    /// The bcrypt cost, a base-2 logarithm (etcd's --bcrypt-cost).
     pub bcrypt_cost: u32,
-    /// Wrong passwords of a user from one address that cost no pause.
+    /// The wrong passwords allowed per user and address before backoff starts.
     pub attempts: u32,
-    /// The longest pause after more of them, s; 0: none.
+    /// The maximum backoff in seconds, or 0 to disable it.
     pub pause_s: u64,
-    /// For how long after its last use a token is good, s (etcd's --auth-token-ttl).
+    /// A token's lifetime after its last use, in seconds (etcd's --auth-token-ttl).
     pub token_ttl_s: u64,
-    /// Users get JSON Web Tokens instead.
+    /// If set, users get JSON Web Tokens instead of simple tokens.
     pub jwt: Option<Arc<Jwt>>,
 }
 
@@ -64,12 +65,13 @@ impl Default for LoginConfig {
     }
 }
 
-/// The token by which a member asks itself and others, signed with [`Sealer::signing_secret`].
+/// Returns the token for a member's requests to itself and other members, signed with
+/// [`Sealer::signing_secret`].
 pub fn member_token(secret: &[u8]) -> String {
     tokens::of_member(secret)
 }
 
-/// Where a node's users log in. Cheap to clone.
+/// A node's login service. Cheap to clone.
 #[derive(Clone)]
 pub struct Login(Arc<Inner>);
 
@@ -85,7 +87,7 @@ struct Inner {
 }
 
 impl Login {
-    /// For the users that the first cell has.
+    /// Creates the service for the users stored in the first cell.
     pub fn new(first: Handle, config: &LoginConfig, sealer: Sealer) -> Login {
         Login(Arc::new(Inner {
             first,
@@ -102,24 +104,24 @@ impl Login {
         self.0.first.published().users().clone()
     }
 
-    /// Passwords that were not taken, by reason.
+    /// Returns the number of rejected passwords, by reason.
     pub fn refused(&self) -> impl Iterator<Item = (&'static str, u64)> {
         self.0.attempts.refused()
     }
 
-    /// Whose token this is, if it is a good one.
+    /// Verifies a token and returns its principal.
     pub fn who(&self, users: &Users, token: &str) -> Result<Who> {
         // An empty secret verifies no token. The client logs in again, and learns the reason then.
         let secret = self.0.sealer.signing_secret(users).unwrap_or_default();
         Ok(match self.0.tokens.read(users, &secret, token)? {
-            // A token is valid only for the user who has its name now.
+            // A token is valid only for the name's current user.
             Who::User(id) => Who::User(UserId::current(users, id.name().clone())),
             other => other,
         })
     }
 
-    /// The hash that is kept of a password; an empty one has none. It runs on a thread for it, few
-    /// at a time: who guesses passwords holds up others who log in, and nobody else.
+    /// Hashes a password for storage. An empty password has an empty hash. Hashing uses a few
+    /// blocking threads, so password guessing can delay only other logins.
     pub async fn hash_of(&self, password: String) -> Result<String> {
         if password.is_empty() {
             return Ok(String::new());
@@ -131,7 +133,7 @@ impl Login {
             .map_err(|e| Error::Invalid(format!("the password: {e}")))
     }
 
-    /// A token for whoever knows a user's password.
+    /// Verifies a user's password and issues a token.
     pub async fn token_for(&self, name: &str, password: String) -> Result<String> {
         if !self.users().enabled {
             return Err(NOT_ENABLED);
@@ -146,7 +148,7 @@ impl Login {
         self.0.tokens.make(&users, self.0.sealer.signing_secret(&users), name, user)
     }
 
-    /// Whether this is the password of that user, as somebody says who asks from there.
+    /// Returns whether the password is correct, subject to throttling for the address `from`.
     pub async fn is_password(&self, name: &str, password: String, from: IpAddr) -> Result<bool> {
         let Inner { attempts, remembered, hashes, .. } = &*self.0;
         let users = self.users();
@@ -154,7 +156,7 @@ impl Login {
             attempts.refuse(Refused::Wrong);
             return Ok(false);
         };
-        // Also for the right one: an answer at once would tell it from the wrong ones.
+        // Backoff also applies to the correct password, or a fast response would reveal it.
         let paused = || {
             let left = attempts.pause(name, from, Instant::now())?;
             attempts.refuse(Refused::Paused);
@@ -174,7 +176,7 @@ impl Login {
             return Err(Refusal::Overloaded.into());
         };
         let turn = line.acquire_owned().await.map_err(|_| STOPPED)?;
-        // Others of the same address were before it.
+        // Check again, because earlier requests from this address have finished in the meantime.
         if let Some(paused) = paused() {
             return Err(paused);
         }
@@ -187,7 +189,7 @@ impl Login {
             if right {
                 login.0.remembered.add(&users, &user, &password);
             }
-            // Also if whoever asked has gone meanwhile.
+            // Record the result even if the caller has disconnected.
             login.0.attempts.tried(&name, from, right, Instant::now());
             drop(turn);
             right

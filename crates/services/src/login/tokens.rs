@@ -1,6 +1,7 @@
-//! A token is `NAME.NUMBER.END.SIGNATURE`: name (base64), the user's number and the second at
-//! which it ends (hexadecimal), signed with the secret that all members share. So it is good at
-//! every member. One that is used goes on being good at the member where it is.
+//! Simple tokens of the form `NAME.NUMBER.END.SIGNATURE`: the Base64 name, then the user's number
+//! and the expiry in Unix seconds, both hexadecimal. All members share the signing secret, so a
+//! token is valid on every member. Using a token extends it only on the member that served the
+//! request.
 
 use super::{INVALID_TOKEN, Jwt, now_s};
 use crate::Result;
@@ -13,16 +14,16 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 use synod_mvcc::{User, Users};
 
-/// How long a member's token is good, s.
+/// The lifetime of a member's token, in seconds.
 const MEMBER_S: u64 = 24 * 3_600;
-/// Passwords that were found right and are remembered as such; and tokens that were used late.
+/// Maximum number of cached correct passwords, and of extended tokens.
 const REMEMBERED_MAX: usize = 10_000;
 
 fn key(secret: &[u8]) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, secret)
 }
 
-/// A simple token that ends then.
+/// Creates a simple token that expires at `end`.
 fn sign(secret: &[u8], name: &str, user: &User, end: u64) -> String {
     let name = BASE64_URL_SAFE_NO_PAD.encode(name);
     let claims = format!("{name}.{:x}.{end:x}", user.number);
@@ -30,15 +31,15 @@ fn sign(secret: &[u8], name: &str, user: &User, end: u64) -> String {
     format!("{claims}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature))
 }
 
-/// A token of the members themselves, by which they ask each other over HTTP.
+/// Creates the token for HTTP requests between members.
 pub(super) fn of_member(secret: &[u8]) -> String {
     sign(secret, "", &User::default(), now_s() + MEMBER_S)
 }
 
-/// Whose simple token this is, and when it ends; `None`: it was not signed here, or its user has
-/// another password since.
+/// Verifies a simple token and returns its principal and expiry. Returns `None` if the signature is
+/// invalid or the user's password has changed.
 fn signed(users: &Users, secret: &[u8], token: &str) -> Option<(Who, u64)> {
-    // Everybody could sign with nothing.
+    // Anyone could sign with an empty secret.
     let (claims, signature) = token.rsplit_once('.').filter(|_| !secret.is_empty())?;
     let signature = BASE64_URL_SAFE_NO_PAD.decode(signature).ok()?;
     hmac::verify(&key(secret), claims.as_bytes(), &signature).ok()?;
@@ -52,21 +53,21 @@ fn signed(users: &Users, secret: &[u8], token: &str) -> Option<(Who, u64)> {
     (users.users.get(&name)?.number == of).then(|| (Who::User(name.into()), end))
 }
 
-/// The tokens that users get here, and those that are taken.
+/// The issuer and verifier of tokens.
 pub(super) struct Tokens {
     ttl_s: u64,
     jwt: Option<Arc<Jwt>>,
-    /// Until when those are good that were used late in their life.
+    /// The extended expiries of tokens used in the second half of their lifetime.
     used: Mutex<HashMap<String, u64>>,
 }
 
 impl Tokens {
-    /// A simple one is good for so long after its last use.
+    /// Creates an issuer whose simple tokens are valid for `ttl_s` after their last use.
     pub fn new(ttl_s: u64, jwt: Option<Arc<Jwt>>) -> Tokens {
         Tokens { ttl_s, jwt, used: Mutex::default() }
     }
 
-    /// A token for a user. A JSON Web Token does not need the secret.
+    /// Issues a token for a user. A JSON Web Token does not need the secret.
     pub fn make(
         &self,
         users: &Users,
@@ -80,7 +81,7 @@ impl Tokens {
         }
     }
 
-    /// Whose token this is, if it is a good one.
+    /// Verifies a token and returns its principal.
     pub fn read(&self, users: &Users, secret: &[u8], token: &str) -> Result<Who> {
         match (signed(users, secret, token), &self.jwt) {
             (Some((Who::Member, end)), _) if end > now_s() => Ok(Who::Member),
@@ -90,9 +91,9 @@ impl Tokens {
         }
     }
 
-    /// Whether a token is good still; if so, for so long again.
+    /// Returns whether a token is still valid, and extends it if needed.
     fn keep(&self, token: &str, end: u64, now: u64) -> bool {
-        // Every member knows that by itself.
+        // A fresh token needs no local state.
         if end > now + self.ttl_s / 2 {
             return true;
         }
@@ -110,7 +111,7 @@ impl Tokens {
     }
 }
 
-/// Passwords that were right, so that not each request costs a tenth of a second.
+/// A cache of verified passwords, which saves a tenth of a second of hashing per request.
 #[derive(Default)]
 pub(super) struct Remembered(Mutex<BTreeSet<[u8; 32]>>);
 
@@ -124,13 +125,13 @@ impl Remembered {
         mark
     }
 
-    /// Whether this password of this user was right before.
+    /// Returns whether this password was already verified for this user.
     pub fn knows(&self, users: &Users, user: &User, password: &str) -> bool {
         let known = self.0.lock().unwrap_or_else(|e| e.into_inner());
         known.contains(&Remembered::mark(users, user, password))
     }
 
-    /// It was right.
+    /// Records a verified password.
     pub fn add(&self, users: &Users, user: &User, password: &str) {
         let mut known = self.0.lock().unwrap_or_else(|e| e.into_inner());
         if known.len() >= REMEMBERED_MAX {

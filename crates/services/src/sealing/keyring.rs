@@ -151,8 +151,8 @@ impl Keyring {
         Ok(Bytes::copy_from_slice(&derive(&self.current()?, "signing")))
     }
 
-    /// Adds a data key, and wraps all that this node can open with `masters` alone. The others
-    /// stay as they are, because their master key may be found again.
+    /// Adds a data key, and rewraps every key that this node can open with only `masters`. Other
+    /// keys are unchanged, because their master key may be recovered.
     pub fn rotated(&self, masters: &MasterKeys) -> Result<Keyring> {
         let mut next = self.clone();
         next.keys.push(Some(random()?));

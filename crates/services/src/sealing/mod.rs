@@ -21,19 +21,19 @@ use synod_coord::{KEYRING, S3_ACCESS};
 use synod_host::{Handle, HostView};
 use synod_mvcc::{Command, KeyValue, Op, Published, TxnRequest, Users};
 
-/// Between two attempts to reach a quorum.
+/// The delay between attempts to reach a quorum.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// Whether a cluster's secrets are sealed, as one node sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum State {
-    /// They are not, and this node has no master key.
+    /// Not sealed, and this node has no master key.
     NoKey,
-    /// They are not, but a rotation would seal them.
+    /// Not sealed, but a rotation would seal the secrets.
     Unsealed,
-    /// They are, and this node opens them.
+    /// Sealed, and this node can open the secrets.
     Sealed,
-    /// They are, and this node cannot open them.
+    /// Sealed, and this node cannot open the secrets.
     WrongKey,
 }
 
@@ -53,7 +53,7 @@ fn stored(published: &Published<HostView>, key: &'static str) -> Result<Option<K
     Ok(published.page(&one(key), 1, usize::MAX)?.pop())
 }
 
-/// Replaces the keyring that was written at `revision`; 0: there was none.
+/// Builds a transaction that replaces the keyring written at `revision`, or creates it for 0.
 fn replace(revision: i64, keyring: &Keyring) -> Result<TxnRequest> {
     Ok(change_if(vec![written_at(KEYRING, revision)], vec![put(KEYRING, keyring.encode()?, 0)]))
 }
@@ -85,7 +85,7 @@ impl Sealer {
         Ok(self.keyring_in(&self.0.first.published())?.1)
     }
 
-    /// Returns whether the secrets are sealed, by what this node has applied.
+    /// Returns whether the secrets are sealed, according to this node's applied state.
     pub fn state(&self) -> State {
         match self.keyring() {
             Ok(keyring) if keyring.is_empty() && self.0.masters.count() == 0 => State::NoKey,
@@ -101,8 +101,8 @@ impl Sealer {
         if keyring.is_empty() { Ok(users.secret.clone()) } else { keyring.signing_secret() }
     }
 
-    /// Returns the value to store under `name`: sealed, if the cluster is. Pass a barrier first, or
-    /// this node may not know yet that it is.
+    /// Returns the value to store under `name`, sealed if the cluster is. Run a read barrier first,
+    /// or this node may not yet know that the cluster is sealed.
     pub fn seal(&self, name: &[u8], value: &[u8]) -> Result<Bytes> {
         let keyring = self.keyring()?;
         match keyring.is_empty() {
@@ -182,9 +182,9 @@ pub(crate) async fn seal_op(cell: &Keyspace, op: &mut Op) -> Result<()> {
     cell.sealer().seal_puts(op)
 }
 
-/// Adds a data key, which ends all tokens and tickets, and seals a cluster that was not sealed.
-/// In the same transaction, each of `secrets` replaces the value of its key, if that exists.
-/// `key_is_lost` allows it although this node cannot open the keyring.
+/// Adds a data key, which invalidates all tokens and tickets and seals an unsealed cluster. In the
+/// same transaction, each of `secrets` replaces the value of its key, if that exists. `key_is_lost`
+/// allows the rotation even if this node cannot open the keyring.
 pub async fn rotate(
     cell: &Keyspace,
     secrets: &[(&'static str, Vec<u8>)],
