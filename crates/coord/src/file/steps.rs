@@ -77,13 +77,13 @@ pub enum Refused {
 /// The outcome of a write attempt.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Settled {
-    /// It is done.
+    /// The change was made.
     Done,
     /// Retry with this assumption about whether the node exists.
     Guess(bool),
     /// These objects are cached.
     Cached(Vec<Object>),
-    /// It must not be done.
+    /// The write was rejected.
     Refused(Refused),
 }
 
