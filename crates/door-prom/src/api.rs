@@ -22,24 +22,25 @@ use synod_promql::{
 };
 use tokio::sync::OwnedSemaphorePermit;
 
-/// Warnings, and infos, that an answer shows.
+/// Maximum number of warnings, and of infos, in a response.
 const NOTES_MAX: usize = 10;
-/// Steps of a range query, at most.
+/// Maximum number of steps in a range query.
 const STEPS_MAX: i64 = 11_000;
 const TEXT: &str = "text/plain; charset=utf-8";
 
-/// What is said when a list is cut off at the request's limit.
+/// Warning added when a list is truncated to the request's `limit`.
 const TRUNCATED: &str = "results truncated due to limit";
 
 impl Monitor {
-    /// What begins the paths that are monitoring's.
+    /// Path prefixes served by the monitoring API.
     pub const PATHS: [&str; 5] = ["/api/v1/", "/-/", "/federate", "/graph", "/metrics/job"];
 
-    /// Answers a request to one of its paths. Queries may take long, so they run beside
-    /// the runtime's tasks.
+    /// Handles a request to the monitoring API. The work runs on the blocking thread pool because
+    /// queries can be slow.
     pub async fn answer(&self, mut request: Request<Bytes>) -> Response<Bytes> {
         let (monitor, begun) = (self.clone(), Instant::now());
-        // Whoever leaves drops this.
+        // If the client disconnects, this future and the guard are dropped, which cancels the
+        // query.
         let asker = Asker::default();
         let _stay = asker.stays();
         request.extensions_mut().insert(asker);
@@ -68,14 +69,15 @@ impl Monitor {
         }
     }
 
-    /// Waits for a query's turn: they must not take the processors from the node's core.
+    /// Waits for a query permit. Concurrency is limited so that queries cannot starve the rest of
+    /// the node of CPU.
     async fn turn(&self, path: &str) -> Result<Option<OwnedSemaphorePermit>, Failure> {
         if !matches!(path, "/api/v1/query" | "/api/v1/query_range") {
             return Ok(None);
         }
         let turns = self.0.turns.clone().acquire_owned();
         match tokio::time::timeout(self.0.settings.query_timeout, turns).await {
-            // It is never closed.
+            // The semaphore is never closed.
             Ok(turn) => Ok(turn.ok()),
             Err(_) => Err(Failure {
                 status: StatusCode::SERVICE_UNAVAILABLE,
@@ -117,7 +119,7 @@ impl Monitor {
             "/api/v1/write" => return push::write(self, request),
             "/api/v1/read" => return read::remote(self, request),
             "/api/v1/otlp/v1/metrics" => return push::otlp::answer(self, request),
-            // Alerts link to where Prometheus shows an expression.
+            // Alerts link to Prometheus's graph page, so redirect it to the query API.
             "/graph" => {
                 let form = Form::of(request, &[]);
                 let query = form.get("g0.expr").unwrap_or_default();
@@ -198,7 +200,7 @@ impl Monitor {
         Ok(data.into())
     }
 
-    /// This node's series and those of others, unless the request wants this node's alone.
+    /// Returns a source that queries all nodes, or only this node with `nodes=local`.
     pub(crate) fn fan(&self, form: &Form, timeout: Duration) -> Result<Fan<'_>, Failure> {
         let local = match form.get("nodes").unwrap_or("all") {
             "all" => false,
@@ -271,7 +273,7 @@ impl Monitor {
         Ok(said)
     }
 
-    /// The labels of series that `match[]` names, within the time asked for.
+    /// Returns the label sets of the series that match `match[]` in the requested time range.
     fn matched(&self, form: &Form) -> Result<BTreeSet<Labels>, Failure> {
         let mut sets = Vec::new();
         for selector in form.all("match[]") {
@@ -299,8 +301,7 @@ impl Monitor {
         Ok(Success { data, warnings, infos: Vec::new() })
     }
 
-    /// What some or all series have, each once and in order: their labels' names, or their
-    /// values of one.
+    /// Returns the sorted, distinct label names, or values of one label, of the matching series.
     fn names(
         &self,
         path: &str,
@@ -322,8 +323,8 @@ impl Monitor {
         Ok(Success { data, warnings, infos: Vec::new() })
     }
 
-    /// What the other nodes answer to the same question, all lists in one; of each one more
-    /// than the limit, so that it is seen when something is left out.
+    /// Forwards the request to the other nodes and concatenates their lists. Requests `limit + 1`
+    /// items from each node so that truncation can be detected.
     pub(crate) fn elsewhere(
         &self,
         path: &str,
@@ -381,7 +382,7 @@ impl Monitor {
     }
 }
 
-/// Cuts an answer off behind so many series; gives whether there were more.
+/// Truncates the result to `most` series. Returns whether any were removed.
 fn truncate(answer: &mut Answer, most: usize) -> bool {
     match answer {
         Answer::Vector(all) | Answer::Matrix(all) if all.len() > most => {
@@ -413,7 +414,7 @@ fn check_range(start: i64, end: i64, step: i64) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Paths that Prometheus has and Synod does not.
+/// Prometheus endpoints that Synod does not implement.
 const NOT_BUILT: [&str; 10] = [
     "/-/quit",
     "/api/v1/admin/tsdb/clean_tombstones",
@@ -427,7 +428,7 @@ const NOT_BUILT: [&str; 10] = [
     "/api/v1/targets/relabel_steps",
 ];
 
-/// 501 for a path that Prometheus has; otherwise 404, as there.
+/// Returns 501 for an unimplemented Prometheus endpoint and 404 for any other path.
 fn not_found(path: &str) -> Failure {
     if NOT_BUILT.contains(&path) {
         let why = format!("this part of Prometheus's API is not built: {path}");
@@ -440,12 +441,12 @@ fn not_found(path: &str) -> Failure {
     }
 }
 
-/// A text as a parameter of an address.
+/// Percent-encodes a URL query parameter.
 fn encoded(text: &str) -> String {
     percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
 
-/// What another node's answer to `/api/v1/metadata` says.
+/// Parses another node's response to `/api/v1/metadata`.
 fn meanings_of(body: &[u8]) -> Result<Vec<(String, Meaning)>, String> {
     let answer: serde_json::Value = serde_json::from_slice(body).map_err(|e| e.to_string())?;
     let data = answer["data"].as_object().ok_or("it has no data")?;
@@ -459,8 +460,8 @@ fn meanings_of(body: &[u8]) -> Result<Vec<(String, Meaning)>, String> {
     Ok(data.iter().filter_map(meaning).collect())
 }
 
-/// Names beyond the classic alphabet come as `U__` with `_XX_` for a character and `__`
-/// for an underscore.
+/// Decodes a `U__`-escaped UTF-8 name, in which `_XX_` is a hex code point and `__` is an
+/// underscore.
 fn unescaped(name: &str) -> String {
     let Some(rest) = name.strip_prefix("U__") else { return name.to_owned() };
     let (mut out, mut rest) = (String::new(), rest);
@@ -486,7 +487,7 @@ fn unescaped(name: &str) -> String {
     out + rest
 }
 
-/// Notes of one kind as Prometheus has them: the first ones, and how many there are more.
+/// Formats the warnings or the infos as Prometheus does: the first few, then a count of the rest.
 fn shown(notes: &[Note], warns: bool, query: &str) -> Vec<String> {
     let kind = if warns { "warning" } else { "info" };
     let all: Vec<&Note> = notes.iter().filter(|note| note.warns == warns).collect();

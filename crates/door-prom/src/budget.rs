@@ -5,9 +5,10 @@ use crate::encoding::Undecoded;
 use http::StatusCode;
 use prost::encoding::decode_varint;
 
-/// Strings and nested messages of a protobuf body, delimiters of a JSON body, or lines of a text.
+/// Maximum number of protobuf strings and nested messages, JSON delimiters, or text lines in a
+/// body.
 const ITEMS_MAX: usize = 1_000_000;
-/// Parameters in an address, and in a form.
+/// Maximum number of parameters in a query string or form.
 const PARAMETERS_MAX: usize = 1_000;
 /// The decoder refuses messages that are nested more deeply.
 const DEPTH_MAX: usize = 100;
@@ -39,12 +40,12 @@ pub(crate) fn check_delimited(mut body: &[u8]) -> Result<(), Undecoded> {
     check_items(count)
 }
 
-/// Checks a text in which one of the `delimiters` accompanies each item.
+/// Checks a text body, counting one item per delimiter.
 pub(crate) fn check_text(body: &[u8], delimiters: &[u8]) -> Result<(), Undecoded> {
     check_items(body.iter().filter(|byte| delimiters.contains(byte)).take(ITEMS_MAX + 1).count())
 }
 
-/// Checks the query of an address, or a form.
+/// Checks a query string or form body.
 pub(crate) fn check_parameters(encoded: &[u8]) -> Result<(), Undecoded> {
     match encoded.split(|byte| *byte == b'&').nth(PARAMETERS_MAX) {
         None => Ok(()),

@@ -1,4 +1,5 @@
-//! Requests to others: targets, receivers, Alertmanagers; with TLS and authorisation.
+//! HTTP client for scrape targets, remote-write receivers and Alertmanagers, with TLS and
+//! authentication.
 
 use crate::oauth::OAuth;
 use crate::proxy::{Dialer, Proxies};
@@ -18,14 +19,13 @@ use std::time::Duration;
 use synod_net::AnyServer;
 use synod_prom_yaml::{Http, Tls};
 
-/// Redirects that are followed, at most.
 const REDIRECTS_MAX: usize = 10;
-/// An unused connection is kept so long.
+/// Idle timeout of pooled connections.
 const IDLE: Duration = Duration::from_secs(90);
 const AGENT: HeaderValue = HeaderValue::from_static("synod");
 
-/// Makes requests the way a section of the configuration wants them. Cheap to clone;
-/// connections are kept and used again.
+/// An HTTP client built from one section of the configuration. Cheap to clone; connections are
+/// pooled.
 #[derive(Clone)]
 pub struct Client {
     inner: hyper_util::client::legacy::Client<HttpsConnector<Dialer>, Full<Bytes>>,
@@ -35,7 +35,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client; `Err`: certificates or keys that cannot be read, a proxy that cannot be used.
+    /// Creates a client. Fails on unreadable certificates or keys, an invalid proxy, or an
+    /// unsupported authentication method.
     pub fn new(http: &Http) -> Result<Client, String> {
         if let Some(way) = http.unbuilt {
             return Err(format!("{way} is not built, and without it nothing is asked"));
@@ -63,8 +64,8 @@ impl Client {
         Ok(Client { inner, http: Arc::new(http.clone()), proxies, oauth })
     }
 
-    /// Sends a request and reads the answer, which may have `limit` bytes at most. No time
-    /// limit: that is the caller's.
+    /// Sends a request and reads a response body of at most `limit` bytes. The caller is
+    /// responsible for the timeout.
     pub async fn send(
         &self,
         request: Request<Bytes>,
@@ -104,7 +105,7 @@ impl Client {
                 {
                     let origin = |uri: &Uri| (uri.scheme().cloned(), uri.authority().cloned());
                     if origin(&to) != origin(&parts.uri) {
-                        // A secret is for those that it was given for.
+                        // Do not leak credentials to another origin.
                         parts.headers.remove(AUTHORIZATION);
                         for name in self.http.http_headers.keys() {
                             parts.headers.remove(&**name);
@@ -151,7 +152,8 @@ pub(crate) fn header(value: &str) -> Result<HeaderValue, String> {
     Ok(value)
 }
 
-/// What is written in place, or what the file holds now (it may change).
+/// Returns the inline value, or the current contents of `file` if set. The file may change between
+/// calls.
 pub(crate) fn secret(value: &str, file: &str) -> Result<String, String> {
     if file.is_empty() {
         return Ok(value.to_owned());
@@ -160,7 +162,7 @@ pub(crate) fn secret(value: &str, file: &str) -> Result<String, String> {
     Ok(read.trim().to_owned())
 }
 
-/// An error with all that led to it.
+/// Formats an error with its chain of sources.
 fn told(error: &dyn Error) -> String {
     let (mut text, mut next) = (error.to_string(), error.source());
     while let Some(cause) = next {
@@ -173,7 +175,7 @@ fn told(error: &dyn Error) -> String {
     text
 }
 
-/// The name and the password in an address, as a header; they are taken out of it.
+/// Removes the username and password from the URL and returns them as a Basic auth header.
 fn of_address(uri: &mut Uri) -> Result<Option<HeaderValue>, String> {
     let Some((user, host)) = uri.authority().and_then(|a| a.as_str().rsplit_once('@')) else {
         return Ok(None);
@@ -188,7 +190,7 @@ fn of_address(uri: &mut Uri) -> Result<Option<HeaderValue>, String> {
     Ok(Some(value))
 }
 
-/// Where an answer points to, and whether the request goes there as it is.
+/// Returns the redirect target, and whether the redirect preserves the method and body.
 fn redirect<B>(from: &Uri, response: &Response<B>) -> Option<(Uri, bool)> {
     use StatusCode as S;
     let keeps = match response.status() {
@@ -249,7 +251,7 @@ fn tls(settings: &Tls) -> Result<ClientConfig, String> {
     } else {
         match builder.clone().with_native_roots() {
             Ok(builder) => builder,
-            // Plain http needs none; https then says that it does not know the issuer.
+            // Plain HTTP needs no roots. HTTPS will fail with an unknown-issuer error.
             Err(_) => builder.with_root_certificates(RootCertStore::empty()),
         }
     };
@@ -268,7 +270,7 @@ fn tls(settings: &Tls) -> Result<ClientConfig, String> {
     }
 }
 
-/// A PEM text and where it is from.
+/// Returns the PEM text and its origin, for error messages.
 fn pem(text: &str, file: &str) -> Result<Option<(String, String)>, String> {
     match (text, file) {
         ("", "") => Ok(None),

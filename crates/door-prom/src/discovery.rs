@@ -1,5 +1,4 @@
-//! Where targets come from: each source is asked by a task of its own, and what it said
-//! last counts until it says something else.
+//! Service discovery. Each source is polled by its own task, which caches the latest result.
 
 use crate::client::Client;
 use crate::config::{Discovery, Group, Record, groups, masked};
@@ -16,18 +15,18 @@ use tokio::task::JoinHandle;
 
 /// The label that holds a target's address.
 pub(crate) const ADDRESS: &str = "__address__";
-/// Bytes of an answer that lists targets, at most.
+/// Maximum size of an HTTP discovery response.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
-/// How long such an answer may take.
+/// Timeout of an HTTP discovery request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
-/// Files of one pattern, at most.
+/// Maximum number of files that one pattern may match.
 const FILES_MAX: usize = 1_000;
 
-/// What gives the instances of a service of the cluster's registry: their labels, with
-/// `__address__` and what is known besides.
+/// Looks up a service in the cluster's registry. Returns the labels of each instance, including
+/// `__address__`.
 pub type Registry = Arc<dyn Fn(&str) -> Result<Vec<Labels>, String> + Send + Sync>;
 
-/// A source of targets, and what it said last.
+/// A running discovery source and its latest targets.
 pub(crate) struct Source {
     said: Arc<Mutex<Vec<Labels>>>,
     task: Option<JoinHandle<()>>,
@@ -42,7 +41,7 @@ impl Drop for Source {
 }
 
 impl Source {
-    /// Begins to ask.
+    /// Starts polling the source.
     pub fn start(what: &Discovery, job: &str, registry: &Registry) -> Result<Source, String> {
         let said = Arc::new(Mutex::new(Vec::new()));
         let asker = match what {
@@ -85,10 +84,11 @@ enum Asker {
     Registry(Registry, Vec<String>),
 }
 
-/// What parts of a source say: a file, a name, a service.
+/// One result per file, DNS name or service of a source.
 type Answers = Vec<(String, Result<Vec<Labels>, String>)>;
 
-/// A part that fails keeps what it said before; each new failure is told once.
+/// Polls a source forever. A part that fails keeps its previous targets, and each new error is
+/// logged once.
 async fn ask(asker: Asker, every: Duration, said: Arc<Mutex<Vec<Labels>>>, job: String) {
     let mut every = every.max(Duration::from_secs(1));
     let mut failed: HashMap<String, String> = HashMap::new();
@@ -137,7 +137,7 @@ impl Asker {
                 vec![(masked(url), asked)]
             }
             Asker::Dns { names, kind, port } => {
-                // The system may have other name servers by now.
+                // Rebuild the resolver, since the system's name servers may have changed.
                 let resolver = TokioResolver::builder_tokio().and_then(|b| b.build());
                 let resolver = resolver.map_err(|e| format!("the system's resolver: {e}"));
                 let mut said = Vec::new();
@@ -157,7 +157,7 @@ impl Asker {
     }
 }
 
-/// The targets of a group, with its labels and those of its source.
+/// Returns the targets of a group, with the group's labels and the source's meta labels.
 fn of_group(group: &Group, source: &[(&str, &str)]) -> Vec<Labels> {
     let labels = |target: &String| {
         let group = group.labels.iter().map(|(n, v)| (&**n, &**v));
@@ -166,7 +166,7 @@ fn of_group(group: &Group, source: &[(&str, &str)]) -> Vec<Labels> {
     group.targets.iter().map(labels).collect()
 }
 
-/// The files that a pattern names, in order.
+/// Returns the sorted paths that match `pattern`.
 pub(crate) fn glob(pattern: &str) -> Result<Vec<PathBuf>, String> {
     let found = glob::glob(pattern).map_err(|e| format!("pattern {pattern:?}: {e}"))?;
     let mut all = Vec::new();
@@ -235,7 +235,7 @@ async fn by_dns(
     };
     let answer = match resolver.lookup(name, wanted).await {
         Ok(answer) => answer,
-        // It is known that there is none: not a failure.
+        // A negative answer is an empty result, not an error.
         Err(e) if e.is_nx_domain() || e.is_no_records_found() => return Ok(Vec::new()),
         Err(e) => return Err(e.to_string()),
     };

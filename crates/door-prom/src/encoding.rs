@@ -1,24 +1,23 @@
-//! Bodies as they come over the network: packed in one way or another, and bounded in what they
-//! are when they are unpacked.
+//! Decompression of HTTP bodies, with a limit on the decompressed size.
 
 use crate::budget::check_protobuf;
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode, header};
 use std::io::Read;
 
-/// Bytes of a pushed body, decoded.
+/// Maximum decompressed size of a pushed body.
 pub(crate) const BODY_BYTES_MAX: u64 = 32 << 20;
 
-/// Why a body is not read, with the status that says so.
+/// HTTP status and message for a body that cannot be decoded.
 pub(crate) type Undecoded = (StatusCode, String);
 
-/// A body without the encoding that its headers name, of so many bytes at most.
+/// Decompresses a body according to its `Content-Encoding`, up to `most` bytes.
 pub(crate) fn decoded(headers: &HeaderMap, body: &Bytes, most: u64) -> Result<Bytes, Undecoded> {
     let how = headers.get(header::CONTENT_ENCODING).map_or(&b""[..], |how| how.as_bytes());
     match how.to_ascii_lowercase().as_slice() {
         b"" | b"identity" => Ok(body.clone()),
         b"gzip" | b"x-gzip" => read(flate2::read::MultiGzDecoder::new(&body[..]), "gzip", most),
-        // Within frames: remote-write and remote-read alone have it without.
+        // Framed format. Only remote-write and remote-read use the block format.
         b"snappy" => read(snap::read::FrameDecoder::new(&body[..]), "snappy", most),
         _ => {
             let how = String::from_utf8_lossy(how);
@@ -45,7 +44,7 @@ fn too_large(most: u64) -> Undecoded {
     (StatusCode::PAYLOAD_TOO_LARGE, why)
 }
 
-/// A protobuf message in snappy's block format, as remote-write and remote-read have it.
+/// Decompresses a protobuf message in Snappy block format, as used by remote-write and remote-read.
 pub(crate) fn unsnapped(body: &[u8]) -> Result<Vec<u8>, Undecoded> {
     let bad = |e: snap::Error| (StatusCode::BAD_REQUEST, format!("the body is no snappy: {e}"));
     if snap::raw::decompress_len(body).map_err(bad)? as u64 > BODY_BYTES_MAX {

@@ -1,4 +1,4 @@
-//! `query_exemplars`: the exemplars of the series that a query names, of all nodes.
+//! The `query_exemplars` endpoint: collects the exemplars of a query's series from all nodes.
 
 use crate::form::Form;
 use crate::json::{Failure, Success, labels, list, number, time};
@@ -26,7 +26,7 @@ impl Monitor {
         for (series, theirs) in others.iter().filter_map(of_json) {
             let all = found.entry(series).or_default();
             for exemplar in theirs {
-                // Several nodes scrape the same page.
+                // Deduplicate, since several nodes scrape the same target.
                 if !all.contains(&exemplar) {
                     all.push(exemplar);
                 }
@@ -53,7 +53,7 @@ impl Monitor {
     }
 }
 
-/// The exemplars of a series, as another node wrote them above.
+/// Parses one series from another node's response.
 fn of_json(series: &Value) -> Option<(Labels, Vec<Exemplar>)> {
     let labels = |value: &Value| {
         let pairs = value.as_object()?.iter().filter_map(|(n, v)| Some((&**n, v.as_str()?)));

@@ -1,39 +1,39 @@
-//! The text that a target shows: Prometheus's text format 0.0.4, and OpenMetrics 1.0 as
-//! far as samples of numbers and their exemplars go.
+//! Parser for Prometheus's text format 0.0.4, and for the float samples and exemplars of
+//! OpenMetrics 1.0.
 
 use std::fmt;
 use synod_promql::{Labels, NAME};
 
-/// A sample as it stands on a page.
+/// A parsed sample line.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Line<'a> {
     /// Name and labels, as written.
     pub series: &'a str,
-    /// The value.
+    /// Sample value.
     pub value: f64,
-    /// Unix time, ms, if the page gives one.
+    /// Explicit timestamp in Unix milliseconds, if any.
     pub at: Option<i64>,
-    /// The exemplar behind it, as written: labels in braces, value, perhaps a time.
+    /// Unparsed exemplar: labels in braces, a value and an optional timestamp.
     pub exemplar: Option<&'a str>,
 }
 
-/// What a page says about a family.
+/// Metadata of a metric family.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Meaning {
     /// `counter`, `gauge`, `histogram`, `summary` or `unknown`.
     pub kind: String,
-    /// In words.
+    /// Help text.
     pub help: String,
-    /// Its unit (OpenMetrics).
+    /// Unit (OpenMetrics only).
     pub unit: String,
 }
 
-/// A line that cannot be read.
+/// A parse error.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BadLine {
-    /// Its number, from 1.
+    /// 1-based line number.
     pub line: usize,
-    /// Why.
+    /// Error message.
     pub why: String,
 }
 
@@ -45,13 +45,13 @@ impl fmt::Display for BadLine {
 
 impl std::error::Error for BadLine {}
 
-/// What takes a page as it is read.
+/// A visitor that receives lines as they are parsed.
 pub(crate) trait Taker<'a> {
-    /// The series that the next line is likely to be of, as written; empty: none.
+    /// Returns the predicted series text of the next line, or an empty string.
     fn expects(&self) -> &str;
-    /// A sample.
+    /// Receives a sample.
     fn sample(&mut self, line: Line<'a>) -> Result<(), String>;
-    /// A comment that says something: `HELP`, `TYPE` or `UNIT`, of what, and what.
+    /// Receives a `HELP`, `TYPE` or `UNIT` comment for the family `name`.
     fn meaning(&mut self, what: &'a str, name: &'a str, text: &'a str);
 }
 
@@ -75,7 +75,8 @@ where
     }
 }
 
-/// Reads a page; `openmetrics`: by those rules (times in seconds, `# EOF` at the end).
+/// Parses a metrics page. With `openmetrics`, timestamps are in seconds and the page must end with
+/// `# EOF`.
 pub fn parse<'a>(
     page: &'a str,
     openmetrics: bool,
@@ -85,7 +86,7 @@ pub fn parse<'a>(
     read(page, openmetrics, &mut Calls(sample, meaning))
 }
 
-/// The same.
+/// Like [`parse`], but with a visitor.
 pub(crate) fn read<'a>(
     page: &'a str,
     openmetrics: bool,
@@ -120,10 +121,10 @@ pub(crate) fn read<'a>(
     Ok(())
 }
 
-/// Whether a line is of this series: it begins with it, and a blank and a value follow.
+/// Returns whether `line` starts with `series`, followed by a space and a value.
 fn begins_with(line: &str, series: &str) -> bool {
     let rest = line.strip_prefix(series).filter(|_| !series.is_empty());
-    // A blank may stand before the braces of another.
+    // A space followed by braces belongs to a different series.
     rest.and_then(|rest| rest.strip_prefix(' '))
         .is_some_and(|rest| !rest.starts_with([' ', '\t', '{']))
 }
@@ -131,7 +132,7 @@ fn begins_with(line: &str, series: &str) -> bool {
 fn read_line<'a>(line: &'a str, openmetrics: bool, expected: &str) -> Result<Line<'a>, String> {
     let end = if begins_with(line, expected) { expected.len() } else { series_end(line)? };
     let (series, rest) = line.split_at(end);
-    // An exemplar stands behind a hash.
+    // An exemplar follows a `#`.
     let parts = if openmetrics { rest.split_once(" # ") } else { None };
     let (rest, exemplar) = parts.map_or((rest, None), |(rest, text)| (rest, Some(text.trim())));
     let mut words = rest.split_ascii_whitespace();
@@ -151,7 +152,7 @@ fn read_line<'a>(line: &'a str, openmetrics: bool, expected: &str) -> Result<Lin
     }
 }
 
-/// Labels, value and time (ms) of an exemplar as it is written.
+/// Parses an exemplar into its labels, value and timestamp (ms).
 pub(crate) fn exemplar_of(text: &str) -> Result<(Labels, f64, Option<i64>), String> {
     let bad = || format!("exemplar {text:?} is not {{LABELS}} VALUE [TIME]");
     let end = series_end(text)?;
@@ -159,7 +160,7 @@ pub(crate) fn exemplar_of(text: &str) -> Result<(Labels, f64, Option<i64>), Stri
     if !labels.starts_with('{') {
         return Err(bad());
     }
-    // The labels alone are no series: any name makes them one.
+    // The label parser requires a metric name, so add a placeholder.
     let labels = labels_of(&format!("x{labels}"))?.nameless();
     let mut words = rest.split_ascii_whitespace();
     let value = words.next().and_then(number).ok_or_else(bad)?;
@@ -178,7 +179,7 @@ fn number(text: &str) -> Option<f64> {
     }
 }
 
-/// Where name and labels end: behind the closing brace, or at the first blank.
+/// Returns the end of the name and labels: after the closing brace, or at the first whitespace.
 fn series_end(line: &str) -> Result<usize, String> {
     let (mut quoted, mut escaped) = (false, false);
     let mut brace = false;
@@ -191,7 +192,7 @@ fn series_end(line: &str) -> Result<usize, String> {
             b'{' => brace = true,
             b'}' if brace => return Ok(at + 1),
             b' ' | b'\t' if !brace => {
-                // A blank may stand before the brace.
+                // Whitespace is allowed before the opening brace.
                 if line[at..].trim_start().starts_with('{') {
                     continue;
                 }
@@ -203,19 +204,19 @@ fn series_end(line: &str) -> Result<usize, String> {
     Err(if brace { "the braces are not closed".into() } else { "no value".into() })
 }
 
-/// The labels of a series as it stands on a page, the name among them.
+/// Parses the text of a series into labels, including the metric name.
 pub(crate) fn labels_of(series: &str) -> Result<Labels, String> {
     let pairs = pairs_of(series)?;
     Ok(Labels::new(pairs.iter().map(|(n, v)| (&**n, &**v))))
 }
 
-/// Whether a name may stand on a page without quotes.
+/// Returns whether `name` is valid without quotes.
 fn is_classic(name: &str, colons: bool) -> bool {
     let may = |c: char| c.is_ascii_alphanumeric() || c == '_' || colons && c == ':';
     name.chars().all(may) && !name.starts_with(|c: char| c.is_ascii_digit())
 }
 
-/// The same with labels whose value is empty, in their order.
+/// Parses the text of a series into label pairs in source order, keeping empty values.
 pub(crate) fn pairs_of(series: &str) -> Result<Vec<(String, String)>, String> {
     let (name, rest) = match series.split_once('{') {
         Some((name, rest)) => (name.trim_end(), rest.strip_suffix('}').unwrap_or(rest)),
@@ -246,7 +247,7 @@ pub(crate) fn pairs_of(series: &str) -> Result<Vec<(String, String)>, String> {
                 let (value, after) = take_quoted(after.trim_start())?;
                 ((label, value), after)
             }
-            // A quoted text alone is the name.
+            // A quoted string without a value is the metric name.
             None => ((NAME.into(), label), after),
         };
         if pair.0.is_empty() || pairs.iter().any(|(n, _)| *n == pair.0) {
@@ -264,7 +265,7 @@ pub(crate) fn pairs_of(series: &str) -> Result<Vec<(String, String)>, String> {
     if named { Ok(pairs) } else { Err("a series without a name".into()) }
 }
 
-/// A quoted text, and what is behind it.
+/// Parses a quoted string and returns it with the remaining input.
 fn take_quoted(text: &str) -> Result<(String, &str), String> {
     let Some(rest) = text.strip_prefix('"') else {
         return Err(format!("expected a quoted text at {text:?}"));

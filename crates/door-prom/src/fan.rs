@@ -1,10 +1,10 @@
-//! Queries over what other nodes have seen.
+//! Query fan-out to the other nodes.
 //!
-//! Each node keeps the series that it scraped and that were pushed to it. A query asks the
-//! others too (by remote-read, which answers from the node itself), and says with a warning
-//! when one did not answer. A series that several nodes have is taken from the one that
-//! saw it most often, and from others where that one has a hole: samples of two nodes are
-//! not mixed closer than that, since their clocks differ, and a counter must not go back.
+//! Each node stores only the series that it scraped or that were pushed to it. A query reads from
+//! the other nodes through node-local remote-read, and adds a warning for each node that does not
+//! respond. A series present on several nodes is taken from the node with the most samples, and
+//! only its gaps are filled from the others. Samples are never interleaved more finely, because
+//! node clocks differ and a counter must not appear to decrease.
 
 use crate::form::Asker;
 use crate::push::histogram::received;
@@ -23,30 +23,29 @@ use synod_promql::{
 };
 use tokio::task::JoinSet;
 
-/// How long a node may take to answer.
+/// Timeout of a request to another node.
 const WITHIN: Duration = Duration::from_secs(5);
-/// A node that did not answer is not asked again for so long, and for twice as long each
-/// time that it does not, up to a bound.
+/// Initial backoff for an unresponsive node. It doubles with each failure, up to `REST_MAX`.
 const REST: Duration = Duration::from_secs(5);
 const REST_MAX: Duration = Duration::from_secs(60);
-/// Bytes of an answer, packed and unpacked.
+/// Maximum compressed and decompressed size of a response.
 const PACKED_MAX: usize = 64 << 20;
 const UNPACKED_MAX: usize = 512 << 20;
-/// A gap between samples is a hole if it is so many times the usual one, and at least
-/// this long, ms.
+/// A gap is filled from other nodes if it exceeds both this multiple of the median interval and
+/// `HOLE_MS` milliseconds.
 const HOLE_TIMES: i64 = 4;
 const HOLE_MS: i64 = 15_000;
 
-/// Another node that can be asked.
+/// Another node that queries fan out to.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Peer {
-    /// Its name, for people.
+    /// Display name.
     pub name: String,
-    /// Where its API is: scheme, host and port.
+    /// Base URL of its API: scheme, host and port.
     pub url: String,
 }
 
-/// Nodes that did not answer of late.
+/// Backoff state of recently unresponsive nodes.
 #[derive(Default)]
 pub(crate) struct Silent(Mutex<HashMap<String, Silence>>);
 
@@ -75,14 +74,14 @@ impl Silent {
     }
 }
 
-/// Why a node has no part in an answer.
+/// A failed request to another node.
 struct NoAnswer {
     why: String,
-    /// It is likely to be so for others, too: it does not answer at all.
+    /// Whether the node is unreachable, so that other queries should back off too.
     silent: bool,
 }
 
-/// This node's series and those of others, for one query.
+/// A source that merges this node's series with those of its peers, for one query.
 pub(crate) struct Fan<'a> {
     monitor: &'a Monitor,
     peers: Vec<Peer>,
@@ -92,13 +91,14 @@ pub(crate) struct Fan<'a> {
 }
 
 impl<'a> Fan<'a> {
-    /// `local`: this node alone. For as long as the client waits, but not beyond `until`.
+    /// Creates a source, restricted to this node if `local`. It gives up when the client
+    /// disconnects or at `until`.
     pub fn new(monitor: &'a Monitor, local: bool, asker: &Asker, until: Instant) -> Fan<'a> {
         let peers = if local { Vec::new() } else { monitor.peers() };
         Fan { monitor, peers, until, asker: asker.clone(), warnings: Mutex::default() }
     }
 
-    /// What the answer does not hold, and why.
+    /// Returns the warnings about data missing from the result.
     pub fn warnings(self) -> Vec<String> {
         let warnings = self.warnings.into_inner().unwrap_or_else(PoisonError::into_inner);
         warnings.into_iter().collect()
@@ -112,8 +112,8 @@ impl<'a> Fan<'a> {
         self.warnings.lock().unwrap_or_else(PoisonError::into_inner).insert(warning);
     }
 
-    /// What each node that answers makes of a request, all asked at once. It blocks: not
-    /// on a task's thread.
+    /// Sends a request to all peers concurrently and returns the successful responses. Blocks, so
+    /// it must not run on an async worker thread.
     pub fn ask<T: Send + 'static>(
         &self,
         request: impl Fn(&Peer) -> Result<Request<Bytes>, http::Error>,
@@ -132,7 +132,7 @@ impl<'a> Fan<'a> {
                 let odd = |why| NoAnswer { why, silent: false };
                 let request = request.map_err(|e| odd(e.to_string()))?;
                 let sent = tokio::time::timeout(within, client.send(request, PACKED_MAX)).await;
-                // Whoever is in a hurry must not speak for those who are not.
+                // A query with a short timeout must not trigger backoff for other queries.
                 let late = |_| NoAnswer {
                     why: format!("no answer within {within:?}"),
                     silent: within == WITHIN,
@@ -149,7 +149,7 @@ impl<'a> Fan<'a> {
         let mut answers: Vec<(usize, T)> = Vec::new();
         runtime.block_on(async {
             while let Some(done) = asking.join_next().await {
-                // A task that panicked has told.
+                // The panic has already been reported.
                 let Ok((i, answer)) = done else { continue };
                 let url = &self.peers[i].url;
                 match answer {
@@ -227,7 +227,7 @@ fn series_of(result: QueryResult) -> impl Iterator<Item = Series> {
     result.timeseries.into_iter().map(|series| {
         let labels = Labels::new(series.labels.iter().map(|l| (&*l.name, &*l.value)));
         let sample = |s: &WrittenSample| Sample { at: s.timestamp, value: s.value };
-        // What another node sends was checked when that took it.
+        // The other node validated the histogram on ingestion.
         let histogram = |w| {
             let value = Arc::new(received(w).ok()?);
             Some(HistogramSample { at: w.timestamp, value })
@@ -240,7 +240,7 @@ fn series_of(result: QueryResult) -> impl Iterator<Item = Series> {
     })
 }
 
-/// The series of several nodes, each once. The first list is this node's own.
+/// Merges the series of several nodes by label set. The first list is this node's.
 fn merged(all: Vec<Vec<Series>>) -> Vec<Series> {
     type Views = (Vec<Vec<Sample>>, Vec<Vec<HistogramSample>>);
     let mut by_labels: BTreeMap<Labels, Views> = BTreeMap::new();
@@ -257,7 +257,7 @@ fn merged(all: Vec<Vec<Series>>) -> Vec<Series> {
         for sample in
             histograms.iter_mut().filter(|h| several && h.value.hint == ResetHint::NoReset)
         {
-            // Another node's may be before it now.
+            // The previous sample may now come from another node, so the hint no longer holds.
             let value = Histogram::clone(&sample.value);
             sample.value = Arc::new(Histogram { hint: ResetHint::Unknown, ..value });
         }
@@ -266,7 +266,7 @@ fn merged(all: Vec<Vec<Series>>) -> Vec<Series> {
     by_labels.into_iter().map(one).collect()
 }
 
-/// What has a time.
+/// A sample with a timestamp.
 trait Timed: Clone {
     fn at(&self) -> i64;
 }
@@ -283,19 +283,19 @@ impl Timed for HistogramSample {
     }
 }
 
-/// The samples of the view that has most of them, its holes filled from the others.
+/// Returns the view with the most samples, with its gaps filled from the other views.
 fn one_of<T: Timed>(mut views: Vec<Vec<T>>) -> Vec<T> {
     if views.len() == 1 {
         return views.pop().unwrap_or_default();
     }
-    // A stable sort: of equals this node's own comes first.
+    // The sort is stable, so this node wins ties.
     views.sort_by_key(|view| std::cmp::Reverse(view.len()));
     let mut views = views.into_iter();
     let first = views.next().unwrap_or_default();
     views.fold(first, |samples, other| filled(samples, &other))
 }
 
-/// These samples, with those of another view where they have a hole, or end.
+/// Fills the gaps in `samples`, including both ends, from `other`.
 fn filled<T: Timed>(samples: Vec<T>, other: &[T]) -> Vec<T> {
     if samples.is_empty() {
         return other.to_vec();
@@ -304,7 +304,7 @@ fn filled<T: Timed>(samples: Vec<T>, other: &[T]) -> Vec<T> {
     let hole = HOLE_MS.max(usual.saturating_mul(HOLE_TIMES));
     let mut out = Vec::with_capacity(samples.len());
     let mut rest = other;
-    // Before the first, between two that are far apart, and behind the last.
+    // Fill before the first sample, between distant samples, and after the last.
     let mut last = i64::MIN;
     for next in samples.iter().map(Some).chain([None]) {
         let at = next.map_or(i64::MAX, |s| s.at());
@@ -322,7 +322,7 @@ fn filled<T: Timed>(samples: Vec<T>, other: &[T]) -> Vec<T> {
     out
 }
 
-/// The middle of the gaps between samples.
+/// Returns the median interval between samples.
 fn usual_gap<T: Timed>(samples: &[T]) -> i64 {
     let mut gaps: Vec<i64> = samples.windows(2).map(|pair| pair[1].at() - pair[0].at()).collect();
     if gaps.is_empty() {

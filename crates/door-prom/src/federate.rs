@@ -1,5 +1,5 @@
-//! Federation: the latest sample of each series that is asked for, of all nodes, with its
-//! time, for another Prometheus to scrape. Native histograms are in the protobuf form only.
+//! Federation: exposes the latest timestamped sample of each matching series, from all nodes, for
+//! another Prometheus to scrape. Native histograms appear only in the protobuf format.
 
 use crate::form::Form;
 use crate::json::{plain, value_text};
@@ -17,19 +17,19 @@ use synod_promql::{
     quoted,
 };
 
-/// The text form.
+/// Content type of the text format.
 const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
-/// The protobuf form.
+/// Content type of the protobuf format.
 const PROTOBUF: &str = "application/vnd.google.protobuf; proto=io.prometheus.client.MetricFamily; \
                         encoding=delimited";
-/// The numbers of protobuf's types.
+/// Values of the protobuf `MetricType` enum.
 const UNTYPED: i32 = 3;
 const HISTOGRAM: i32 = 4;
 const GAUGE_HISTOGRAM: i32 = 5;
 
 type Told = (StatusCode, String);
 
-/// Answers `GET /federate`.
+/// Handles `GET /federate`.
 pub(crate) fn answer(monitor: &Monitor, request: &Request<Bytes>) -> Response<Bytes> {
     let form = Form::of(request, &[]);
     let latest = match latest(monitor, &form) {
@@ -44,7 +44,7 @@ pub(crate) fn answer(monitor: &Monitor, request: &Request<Bytes>) -> Response<By
     response
 }
 
-/// Whether the protobuf form is what a client likes best of what there is.
+/// Returns whether the `Accept` header prefers protobuf to text.
 fn wants_protobuf(headers: &HeaderMap) -> bool {
     let (mut protobuf, mut text) = (0.0_f32, 0.0_f32);
     let accept = headers.get_all(header::ACCEPT).iter().filter_map(|v| v.to_str().ok());
@@ -78,7 +78,7 @@ enum Value {
     Native(HistogramSample),
 }
 
-/// What is asked for, by name.
+/// Returns the latest sample of each matching series, sorted by metric name.
 fn latest(monitor: &Monitor, form: &Form) -> Result<Vec<Latest>, Told> {
     let now = now_ms();
     let from = now - monitor.0.settings.query.lookback;
@@ -96,13 +96,13 @@ fn latest(monitor: &Monitor, form: &Form) -> Result<Vec<Latest>, Told> {
     }
     all.sort_by(|a, b| (a.labels.get(NAME), &a.labels).cmp(&(b.labels.get(NAME), &b.labels)));
     for why in source.warnings() {
-        // The form has no place for it.
+        // The response format cannot carry warnings.
         tracing::warn!(error = why, "what is federated lacks what a node has seen");
     }
     Ok(all)
 }
 
-/// None of a series that has ended.
+/// Returns the latest sample, or `None` if the series is stale.
 fn latest_of(series: Series) -> Option<Latest> {
     let (number, native) = (series.samples.last(), series.histograms.last());
     let labels = series.labels;
@@ -117,7 +117,7 @@ fn latest_of(series: Series) -> Option<Latest> {
     }
 }
 
-/// The labels of a series besides its name, as others are to have them.
+/// Returns the labels to expose: without the metric name, and with the external labels.
 fn shown(monitor: &Monitor, labels: &Labels) -> Labels {
     let mut shown = labels.nameless();
     for (name, value) in &monitor.config().external_labels {
@@ -132,19 +132,19 @@ fn as_text(monitor: &Monitor, latest: &[Latest]) -> String {
     let meanings = monitor.meanings();
     let (mut out, mut family) = (String::new(), String::new());
     for Latest { labels, at, value } in latest {
-        // The text has no native histograms.
+        // The text format has no native histograms.
         let Value::Number(value) = value else { continue };
         let name = labels.get(NAME);
         if name != family {
             family = name.to_owned();
-            // Other kinds of OpenMetrics would make the whole page unreadable.
+            // Other OpenMetrics types would make the whole page unparsable.
             let known = ["counter", "gauge", "histogram", "summary"];
             let kind = meanings.get(name).map(|m| &*m.kind).filter(|k| known.contains(k));
             let _ = writeln!(out, "# TYPE {} {}", classic(name), kind.unwrap_or("untyped"));
         }
         let shown = shown(monitor, labels);
-        // Whoever scrapes this honours the labels; an instance that there is not is said
-        // to be empty, so that it is not made one.
+        // The scraper honours labels, so an explicitly empty `instance` stops it from adding its
+        // own.
         let instance = if shown.get("instance").is_empty() { ",instance=\"\"" } else { "" };
         let pairs: Vec<String> =
             shown.iter().map(|(n, v)| format!("{}={}", classic(n), quoted(v))).collect();
@@ -155,8 +155,8 @@ fn as_text(monitor: &Monitor, latest: &[Latest]) -> String {
     out
 }
 
-/// A family for each name and type. Numbers have none, as Prometheus has it, and histograms
-/// with bounds of their own, for which this form has no place, are left out.
+/// Encodes one family per name and type. Floats are untyped, as in Prometheus. Histograms with
+/// custom buckets are omitted because the format cannot represent them.
 fn as_protobuf(monitor: &Monitor, latest: &[Latest]) -> Vec<u8> {
     let mut families: Vec<MetricFamily> = Vec::new();
     for Latest { labels, at, value } in latest {
@@ -193,7 +193,7 @@ fn kind_of(histogram: &Histogram) -> i32 {
     if histogram.hint == ResetHint::Gauge { GAUGE_HISTOGRAM } else { HISTOGRAM }
 }
 
-/// A native histogram as this form has it.
+/// Converts a native histogram to the protobuf exposition format.
 fn native(sample: &HistogramSample) -> Shown {
     let w = written(sample);
     let empty = !is_native(&w);
@@ -214,13 +214,13 @@ fn native(sample: &HistogramSample) -> Shown {
         ..Shown::default()
     };
     if empty {
-        // A span of no buckets says that it is a native one.
+        // An empty span marks the histogram as native.
         shown.positive_span.push(WrittenSpan { offset: 0, length: 0 });
     }
     shown
 }
 
-/// A name as these forms can have it: underscores for what it cannot.
+/// Replaces characters outside the legacy character set with underscores.
 fn classic(name: &str) -> String {
     let fits = |(i, c): (usize, char)| {
         let may = c == '_' || c == ':' || c.is_ascii_alphabetic() || i > 0 && c.is_ascii_digit();

@@ -1,9 +1,9 @@
-//! Files that people write.
+//! Reading of user-edited text files.
 
 use std::io;
 use std::path::Path;
 
-/// The text of a file, in whatever way it was saved.
+/// Reads a text file, detecting its encoding.
 pub(crate) fn read(path: impl AsRef<Path>) -> io::Result<String> {
     synod_base::text_of(&std::fs::read(path)?).map_err(io::Error::other)
 }

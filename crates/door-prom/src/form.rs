@@ -1,4 +1,4 @@
-//! Parameters of requests: of the address and of a form alike.
+//! Request parameters from the query string and the form body.
 
 use bytes::Bytes;
 use http::Request;
@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-/// Whether somebody still waits for the answer to a request.
+/// A cancellation flag that is set when the client stops waiting for the response.
 #[derive(Clone, Default)]
 pub(crate) struct Asker(Arc<AtomicBool>);
 
 impl Asker {
-    /// It leaves when this is dropped.
+    /// Returns a guard that sets the flag when dropped.
     pub fn stays(&self) -> Stay {
         Stay(self.clone())
     }
@@ -30,27 +30,27 @@ impl Drop for Stay {
     }
 }
 
-/// How long a request waited for its turn.
+/// Time that a request spent in the query queue.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Queued(pub Duration);
 
-/// Names and values, in their order; whose they are; and how long those waited.
+/// A request's parameters in order, with its cancellation flag and queue time.
 pub(crate) struct Form(Vec<(String, String)>, Asker, Queued);
 
 impl Form {
-    /// Those of the address, and of the body if that is a form.
+    /// Collects the parameters of the form `body` and the query string.
     pub fn of(request: &Request<Bytes>, body: &[u8]) -> Form {
         let form = Form::new(request.uri().query().unwrap_or_default(), body);
         let queued = request.extensions().get().copied().unwrap_or_default();
         Form(form.0, request.extensions().get().cloned().unwrap_or_default(), queued)
     }
 
-    /// Who waits for the answer.
+    /// Returns the request's cancellation flag.
     pub fn asker(&self) -> &Asker {
         &self.1
     }
 
-    /// How long the request waited for its turn.
+    /// Returns the time spent in the query queue.
     pub fn queued(&self) -> Duration {
         self.2.0
     }
@@ -64,7 +64,7 @@ impl Form {
         Form(all, Asker::default(), Queued::default())
     }
 
-    /// The first value of that name.
+    /// Returns the first value of the parameter.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.all(name).next()
     }
@@ -73,7 +73,7 @@ impl Form {
         self.0.iter().filter(move |(n, _)| n == name).map(|(_, v)| &**v)
     }
 
-    /// All of it as a query of an address, with these parameters set.
+    /// Encodes all parameters as a query string, overriding those in `set`.
     pub fn encoded_with(&self, set: &[(&str, &str)]) -> String {
         let rest = self.0.iter().filter(|(n, _)| set.iter().all(|(name, _)| n != name));
         let rest = rest.map(|(n, v)| (&**n, &**v));
@@ -81,7 +81,7 @@ impl Form {
         query.extend_pairs(rest.chain(set.iter().copied())).finish()
     }
 
-    /// A time: seconds since the epoch, or RFC 3339; ms.
+    /// Parses a timestamp, in Unix seconds or RFC 3339, into milliseconds.
     pub fn time(&self, name: &str) -> Result<Option<i64>, String> {
         let Some(text) = self.get(name).filter(|t| !t.is_empty()) else { return Ok(None) };
         let bad =
@@ -103,13 +103,13 @@ impl Form {
         }
     }
 
-    /// The times that are asked for: `start` and `end`, or all there are.
+    /// Returns the range from `start` to `end`. A missing bound is unlimited.
     pub fn span(&self) -> Result<(i64, i64), String> {
         let (start, end) = (self.time("start")?, self.time("end")?);
         Ok((start.unwrap_or(i64::MIN), end.unwrap_or(i64::MAX)))
     }
 
-    /// A length: seconds, or as PromQL writes it; ms.
+    /// Parses a duration, in seconds or PromQL syntax, into milliseconds.
     pub fn duration(&self, name: &str) -> Result<Option<i64>, String> {
         let Some(text) = self.get(name).filter(|t| !t.is_empty()) else { return Ok(None) };
         let ms = match text.parse::<f64>() {
@@ -124,7 +124,7 @@ impl Form {
         ms.map(Some).ok_or_else(bad)
     }
 
-    /// A count; 0 is no limit.
+    /// Parses `limit`, where 0 means unlimited.
     pub fn limit(&self) -> Result<usize, String> {
         let Some(text) = self.get("limit").filter(|t| !t.is_empty()) else { return Ok(usize::MAX) };
         let limit = text.parse().map_err(|_| {
@@ -134,7 +134,7 @@ impl Form {
     }
 }
 
-/// With an offset too, which the library refuses.
+/// Parses an RFC 3339 timestamp, including the UTC offsets that `humantime` rejects.
 fn rfc3339(text: &str) -> Option<SystemTime> {
     let at = text.len().checked_sub(6)?;
     let offset = text.get(at..).filter(|o| o.starts_with(['+', '-']) && o.as_bytes()[3] == b':');

@@ -1,5 +1,5 @@
-//! Answers in the shapes of Prometheus's HTTP API. Written by hand where order counts:
-//! some clients read `resultType` before they can read `result`.
+//! JSON responses of Prometheus's HTTP API. They are serialised manually because field order
+//! matters: some clients need `resultType` before `result`.
 
 use bytes::Bytes;
 use http::{Response, StatusCode};
@@ -7,7 +7,7 @@ use std::fmt::Write;
 use std::time::Duration;
 use synod_promql::{Answer, Counts, HistogramSample, Labels, Query, Sample, Series};
 
-/// An answer that is an error.
+/// An error response.
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     pub status: StatusCode,
@@ -26,7 +26,7 @@ impl Failure {
 }
 
 impl Failure {
-    /// Of a query.
+    /// Converts a PromQL error.
     pub fn of_query(e: &synod_promql::Error, query: &str) -> Failure {
         use synod_promql::ErrorKind;
         let (status, kind) = match e.kind {
@@ -47,7 +47,7 @@ pub(crate) fn text(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-/// A number as Prometheus writes it.
+/// Formats a float as Prometheus does.
 pub(crate) fn value_text(v: f64) -> String {
     if v.is_nan() {
         "NaN".into()
@@ -58,7 +58,7 @@ pub(crate) fn value_text(v: f64) -> String {
     }
 }
 
-/// A number with an exponent of two digits at least.
+/// Formats a float in scientific notation with an exponent of at least two digits.
 pub(crate) fn with_exponent(v: f64) -> String {
     let text = format!("{v:e}");
     let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
@@ -69,12 +69,12 @@ pub(crate) fn with_exponent(v: f64) -> String {
     format!("{digits}e{sign}{exponent:0>2}")
 }
 
-/// A number as Prometheus's answers have it: the very small and the very large ones with an
-/// exponent.
+/// Writes a quoted sample value, using an exponent for very small and very large numbers as
+/// Prometheus does.
 pub(crate) fn number(out: &mut String, v: f64) {
     out.push('"');
     if v == 0.0 || (1e-6..1e21).contains(&v.abs()) {
-        // Without a text of its own: an answer may have a million of them.
+        // Avoid allocating, since a response may contain millions of values.
         let _ = write!(out, "{v}");
     } else if v.is_finite() {
         out.push_str(&with_exponent(v));
@@ -84,7 +84,7 @@ pub(crate) fn number(out: &mut String, v: f64) {
     out.push('"');
 }
 
-/// Seconds with as many decimals as there are.
+/// Writes a timestamp in seconds, with decimals only if needed.
 pub(crate) fn time(out: &mut String, ms: i64) {
     let _ = match ms.rem_euclid(1_000) {
         0 => write!(out, "{}", ms / 1_000),
@@ -111,7 +111,7 @@ fn histogram(out: &mut String, h: &HistogramSample) {
     if buckets.peek().is_some() {
         out.push_str(",\"buckets\":");
         list(out, buckets, |out, bucket| {
-            // Which of the bounds belong to it.
+            // Boundary rule: which bounds are inclusive.
             let rule = match (bucket.lower_within, bucket.upper_within) {
                 (false, true) => 0,
                 (true, false) => 1,
@@ -139,7 +139,7 @@ pub(crate) fn labels(out: &mut String, labels: &Labels) {
     out.push('}');
 }
 
-/// Joined by commas, in brackets.
+/// Writes a JSON array.
 pub(crate) fn list<T>(
     out: &mut String,
     items: impl IntoIterator<Item = T>,
@@ -155,7 +155,7 @@ pub(crate) fn list<T>(
     out.push(']');
 }
 
-/// `data` of a query.
+/// Serialises the `data` field of a query response.
 pub(crate) fn answer(answer: &Answer, query: Query, range: bool) -> String {
     let mut out = String::new();
     let kind = match answer {
@@ -211,7 +211,7 @@ fn series_of(out: &mut String, series: &Series, many: bool) {
     out.push('}');
 }
 
-/// What a query took.
+/// Timings and sample counts of a query.
 #[derive(Default)]
 pub(crate) struct Stats {
     pub queued: Duration,
@@ -222,7 +222,7 @@ pub(crate) struct Stats {
 }
 
 impl Stats {
-    /// As a further member of an object.
+    /// Appends the `stats` field to an open JSON object.
     pub fn put(&self, out: &mut String) {
         let total = self.prepared + self.evaluated + self.sorted;
         let _ = write!(
@@ -242,7 +242,7 @@ impl Stats {
     }
 }
 
-/// What is answered: data as JSON, and what a person should know of it.
+/// A successful response: serialised data with warnings and infos.
 pub(crate) struct Success {
     pub data: String,
     pub warnings: Vec<String>,

@@ -1,4 +1,4 @@
-//! Keeping series: the threads that write the log, and the blocks.
+//! Persistence of series: the threads that write the log and the blocks.
 
 use crate::room::Level;
 use crate::store::{Monitor, Shared, held, now_ms};
@@ -18,29 +18,29 @@ use synod_tsdb::{
 };
 use synod_wal::{JournalError, Options};
 
-/// Bytes of a segment of the log.
+/// Size of a log segment.
 const SEGMENT_BYTES: u64 = 4 << 20;
-/// How often it is looked whether a block is due, and what is too old.
+/// Interval between checks for block cutting and retention.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// When what failed (a full disk, most likely) is tried again.
+/// Retry delay after a write failure, most likely a full disk.
 const RETRY_AFTER: Duration = Duration::from_secs(15);
-/// Bytes that wait for a log that cannot be written, at most.
+/// Maximum bytes buffered while the log is unwritable.
 const WAITING_BYTES_MAX: usize = 64 << 20;
-/// Exemplars that are kept.
+/// Capacity of the exemplar store.
 const EXEMPLARS: usize = 10_000;
-/// How long series stay in memory if there can be no blocks, ms.
+/// In-memory retention in milliseconds while blocks are unavailable.
 const ONLY_MEMORY: i64 = 3 * 3_600_000;
 
-/// What a monitor keeps besides the head.
+/// A monitor's storage other than the head.
 pub(crate) struct Kept {
-    /// Not set while there can be none: it is tried again.
+    /// Unset until the blocks have been opened. Opening is retried.
     blocks: OnceLock<Blocks>,
-    /// What is older is in blocks, so that the log may forget it.
+    /// Samples older than this are in blocks, so the log may discard them.
     in_blocks: AtomicI64,
     pub exemplars: Mutex<Exemplars>,
-    /// Where the head's full chunks go; `None`: they stay in memory.
+    /// Files for the head's full chunks. With `None`, the chunks stay in memory.
     spill: Mutex<Option<Spill>>,
-    /// Why blocks are not written at present.
+    /// The error that currently prevents writing blocks.
     blocks_failed: Mutex<Option<String>>,
 }
 
@@ -65,23 +65,23 @@ impl Monitor {
         self.0.kept.blocks.get()
     }
 
-    /// Bounds as the settings and the configuration file say.
+    /// Returns the limits from the settings, overridden by the configuration file.
     pub(crate) fn limits(&self) -> Limits {
         self.0.limits()
     }
 
-    /// Why blocks are not written at present, if so.
+    /// Returns the error that currently prevents writing blocks, if any.
     pub fn blocks_failure(&self) -> Option<String> {
         held(&self.0.kept.blocks_failed).clone()
     }
 
-    /// Says that answers lack what is in blocks, if these could not be opened.
+    /// Returns a query warning if the blocks could not be opened.
     pub(crate) fn without_blocks(&self) -> Option<String> {
         let why = self.blocks_failure().filter(|_| self.blocks().is_none())?;
         Some(format!("this node's blocks cannot be opened, older samples are missing: {why}"))
     }
 
-    /// The series of head and blocks.
+    /// Selects series from the head and the blocks.
     pub(crate) fn stored(
         &self,
         matchers: &[Matcher],
@@ -92,7 +92,7 @@ impl Monitor {
         synod_tsdb::stored(&self.0.head, self.blocks(), matchers, from, to, most)
     }
 
-    /// The labels of series of head and blocks; see [`Head::labels_of`].
+    /// Returns the matching label sets from the head and the blocks. See [`Head::labels_of`].
     pub(crate) fn labels_of(
         &self,
         sets: &[Vec<Matcher>],
@@ -106,8 +106,8 @@ impl Monitor {
         Ok(found)
     }
 
-    /// All label names within a time (or all values of a label): of all blocks that reach
-    /// into it, without looking at each series.
+    /// Returns all label names, or all values of the label `name`, from the head and from every
+    /// block that overlaps the range. Individual series are not checked against the range.
     pub(crate) fn texts(
         &self,
         name: Option<&str>,
@@ -148,7 +148,7 @@ impl Shared {
         self.ready.load(Ordering::Acquire)
     }
 
-    /// A test that syncs often does not want to wait long.
+    /// Returns the retry delay. It scales with the sync interval to keep tests fast.
     fn retry_after(&self) -> Duration {
         RETRY_AFTER.min(self.settings.sync_every * 20)
     }
@@ -180,11 +180,11 @@ fn tell(event: BlockEvent) {
     }
 }
 
-/// Opens blocks and log, with what the log holds in the head. `None`: there can be no log,
-/// which was told; series are kept in memory only.
+/// Opens the blocks and the log, and replays the log into the head. If the log cannot be opened,
+/// logs the error and returns `None`; series are then kept in memory only.
 pub(crate) fn bring_back(shared: &Shared) -> Option<SeriesLog<FileDisk>> {
     open_blocks(shared);
-    // What is there was taken once, and stays, however many series that are.
+    // Replay without the series limit, since everything in the log was already accepted.
     let mut head = Head::new(Limits { series: usize::MAX, ..shared.limits() });
     if let Some(end) = shared.kept.blocks.get().and_then(Blocks::end) {
         head.raise_floor(end);
@@ -210,7 +210,8 @@ fn open_blocks(shared: &Shared) {
     match Blocks::open(&folder, Arc::new(RealFiles), seed, Box::new(tell)) {
         Ok(blocks) => {
             *held(&shared.kept.blocks_failed) = None;
-            // It was not set: this is called once, and then by one thread while it is not.
+            // Cannot fail: after the call at startup, only the block thread retries, and only while
+            // this is unset.
             let _ = shared.kept.blocks.set(blocks);
         }
         Err(e) => {
@@ -221,7 +222,8 @@ fn open_blocks(shared: &Shared) {
     }
 }
 
-/// Only new series are refused: what there is above the limit is told.
+/// Applies the limits after replay. Existing series above the limit are kept with a warning; only
+/// new ones are rejected.
 fn within_limits(shared: &Shared, head: &mut Head) {
     let limits = shared.limits();
     head.set_limits(limits);
@@ -235,7 +237,8 @@ fn within_limits(shared: &Shared, head: &mut Head) {
     }
 }
 
-/// A damaged log is set aside, so that a node can be watched while somebody looks into it.
+/// Opens and replays the log. A corrupt log is moved aside, so that monitoring continues while
+/// someone investigates.
 fn open_log(
     shared: &Shared,
     head: &mut Head,
@@ -277,7 +280,7 @@ fn open_log(
     }
 }
 
-/// Moves the log's files to another folder; the blocks stay.
+/// Moves the log files to another directory, leaving the blocks in place.
 fn set_aside(dir: &Path, aside: &Path) -> io::Result<()> {
     fs::create_dir_all(aside)?;
     for entry in fs::read_dir(dir)? {
@@ -289,7 +292,7 @@ fn set_aside(dir: &Path, aside: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The log, and what waits for it while it cannot be written.
+/// The log, with the batches buffered while it is unwritable.
 struct Writer<'a> {
     shared: &'a Shared,
     log: Option<SeriesLog<FileDisk>>,
@@ -297,12 +300,12 @@ struct Writer<'a> {
     failed_at: Instant,
 }
 
-/// Writes what is gathered, until told to end.
+/// Writes gathered samples to the log until `stop` is closed.
 pub(crate) fn write_loop(shared: &Shared, log: Option<SeriesLog<FileDisk>>, stop: &Receiver<()>) {
     let mut writer = Writer { shared, log, waiting: Vec::new(), failed_at: Instant::now() };
     let mut begun = Instant::now();
     loop {
-        // A crash takes what came in one interval: writing is a part of it.
+        // A crash may lose at most one interval, so the write time counts towards it.
         let rest = shared.settings.sync_every.saturating_sub(begun.elapsed());
         let end = stop.recv_timeout(rest) == Err(RecvTimeoutError::Disconnected);
         begun = Instant::now();
@@ -332,7 +335,7 @@ impl Writer<'_> {
         if self.waiting.iter().map(Batch::bytes).sum::<usize>() > WAITING_BYTES_MAX {
             tracing::error!("too much waits for the series' log: a crash would lose it");
             self.waiting.clear();
-            // What was left out may have named series.
+            // The dropped batches may have contained series definitions.
             held(&self.shared.gather).name_again();
         }
     }
@@ -359,7 +362,7 @@ impl Writer<'_> {
     }
 }
 
-/// Why the log is not written: the journal's own words are for the keyspace.
+/// Formats a log error. The journal's own I/O error message is worded for the keyspace.
 fn in_words(e: &JournalError) -> String {
     match e {
         JournalError::Io { doing, file, source } => format!(
@@ -370,7 +373,7 @@ fn in_words(e: &JournalError) -> String {
     }
 }
 
-/// Cuts blocks, compacts them, drops the old, until told to end.
+/// Cuts, compacts and expires blocks until `stop` is closed.
 pub(crate) fn block_loop(shared: &Shared, stop: &Receiver<()>) {
     let mut failed_at: Option<Instant> = None;
     let every = LOOK_EVERY.min(shared.settings.sync_every);
@@ -410,7 +413,7 @@ pub(crate) fn block_loop(shared: &Shared, stop: &Receiver<()>) {
     }
 }
 
-/// Without blocks the head forgets what is old, and so does the log.
+/// Drops old samples from the head and the log while blocks are unavailable.
 fn only_memory(shared: &Shared) {
     let oldest = shared.newest().saturating_sub(shared.limits().retention.min(ONLY_MEMORY));
     trim(&shared.head, oldest, false);
@@ -418,10 +421,10 @@ fn only_memory(shared: &Shared) {
     forget(shared, oldest);
 }
 
-/// Moves full chunks to files. What cannot be written stays in memory; the next block will
-/// tell why.
+/// Moves full chunks to files. Chunks that cannot be written stay in memory, and the next block
+/// write reports the error.
 fn spill(shared: &Shared) {
-    // They are copies of what is in the log, until that goes.
+    // Spilled chunks duplicate the log until it is truncated, so they need spare disk space.
     if shared.room.level() == Level::All
         && let Some(spill) = &mut *held(&shared.kept.spill)
         && let Err(e) = spill.run(&shared.head)
@@ -430,7 +433,7 @@ fn spill(shared: &Shared) {
     }
 }
 
-/// No chunk of the head is older.
+/// Deletes spilled chunks before `oldest`, which the head no longer references.
 fn forget(shared: &Shared, oldest: i64) {
     if let Some(spill) = &mut *held(&shared.kept.spill) {
         spill.forget(oldest, shared.limits().block_range);
@@ -438,7 +441,7 @@ fn forget(shared: &Shared, oldest: i64) {
 }
 
 fn keep_blocks(shared: &Shared, blocks: &Blocks) -> Result<(), Fault> {
-    // A block is smaller than the log that it replaces; both are there for a moment.
+    // A block is smaller than the log it replaces, but both exist briefly.
     while shared.room.fits(log_bytes(shared))
         && let Some(until) = blocks.cut(&shared.head, now_ms())?
     {
@@ -447,7 +450,7 @@ fn keep_blocks(shared: &Shared, blocks: &Blocks) -> Result<(), Fault> {
     }
     let limits = shared.limits();
     while shared.room.fits(blocks.due_bytes(&limits)) && blocks.compact(&limits, now_ms())? {}
-    // One, so that the head's next block does not wait for all of them.
+    // Pack only one block, so that cutting the next one from the head is not delayed.
     let newest = shared.newest();
     if shared.room.fits(blocks.bytes_to_pack(&limits, newest)) {
         blocks.pack(&limits, newest)?;
@@ -455,7 +458,7 @@ fn keep_blocks(shared: &Shared, blocks: &Blocks) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Bytes of the log's files.
+/// Returns the total size of the log files.
 fn log_bytes(shared: &Shared) -> u64 {
     let log = fs::read_dir(&shared.settings.dir).into_iter().flatten().flatten();
     let log = log.filter_map(|entry| entry.metadata().ok().filter(|m| m.is_file()));
@@ -475,7 +478,7 @@ fn retire(shared: &Shared, blocks: &Blocks) {
         blocks.retire(&tighter, newest, 0);
     }
     if limits.retention < limits.block_range * 2 {
-        // The head may hold what is too old for a block already.
+        // With such a short retention, samples can expire before they reach a block.
         trim(&shared.head, newest.saturating_sub(limits.retention), false);
     }
 }

@@ -1,24 +1,24 @@
-//! Monitoring: what Prometheus's users expect of it, in this process.
+//! Embedded Prometheus-compatible monitoring.
 //!
-//! **What it is**: a [`Monitor`] that scrapes targets (its own node and its peers without
-//! being told, others by a `prometheus.yml`), takes what others push (remote-write, the
-//! Pushgateway's API, OTLP), keeps the series of the last hours in memory and in a log,
-//! those before them in blocks, sends them on, evaluates rules on them, tells Alertmanagers
-//! and webhooks of alerts, and answers Prometheus's HTTP API from them.
+//! **What it is**: a [`Monitor`] that scrapes targets (its own node and its peers automatically,
+//! others through `prometheus.yml`) and accepts pushes (remote-write, the Pushgateway API, OTLP).
+//! It keeps the last few hours in memory and in a log, and older samples in blocks. It forwards
+//! samples by remote-write, evaluates rules, sends alerts to Alertmanagers and webhooks, and serves
+//! Prometheus's HTTP API.
 //!
-//! **Why a crate**: the clock, the sockets and the threads of monitoring. It depends on no
-//! quorum: a node answers from what it has seen itself.
+//! **Why a crate**: it owns the clock, sockets and threads of monitoring. It needs no quorum: a
+//! node can always answer from its own data.
 //!
 //! **Invariants**
-//! - What was taken is durable after [`Settings::sync_every`] at the latest; a log that
-//!   cannot be written is told and tried again, and monitoring goes on in memory. So it is
-//!   with blocks: the head keeps what is in none.
-//! - Monitoring takes nothing more before the keyspace's disk is full ([`Settings::reserve`]).
-//! - No body, page or answer is larger than a named limit.
+//! - An accepted sample is durable within [`Settings::sync_every`]. If the log is unwritable, the
+//!   error is logged, the write is retried, and monitoring continues in memory. Likewise, the head
+//!   keeps samples until they are in a block.
+//! - Ingestion stops before it fills the disk shared with the keyspace ([`Settings::reserve`]).
+//! - Every request body, scraped page and response has a named size limit.
 //!
 //! **Must not know**: consensus, the keyspace.
 //!
-//! **Absences**: native histograms in federation, and in what the Pushgateway's API takes.
+//! **Not supported**: native histograms in text-format federation and in the Pushgateway API.
 
 mod api;
 mod budget;

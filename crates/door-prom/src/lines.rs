@@ -1,48 +1,48 @@
-//! What the lines of a target's page stand for. A page changes little from one scrape to the
-//! next: behind a line nearly always stands the one that stood there before, and is found
-//! by a comparison instead of a search.
+//! Scrape cache that maps the lines of a target's page to series. Pages change little between
+//! scrapes, so each entry remembers its successor, and most lines are found by one comparison
+//! instead of a hash lookup.
 
 use hashbrown::{DefaultHashBuilder, HashTable};
 use std::hash::BuildHasher;
 use synod_tsdb::SeriesId;
 
-/// A line that was seen.
+/// A cached line.
 #[derive(Debug)]
 pub(crate) struct Known {
-    /// Name and labels, as they stand on the page.
+    /// Name and labels, exactly as scraped.
     pub text: Box<str>,
-    /// None: relabelling drops it.
+    /// `None` if relabelling drops the series.
     pub id: Option<SeriesId>,
-    /// It came with a time of its own.
+    /// Whether the line had an explicit timestamp.
     pub timed: bool,
-    /// The scrape that saw it last.
+    /// The last scrape that contained the line.
     round: u64,
-    /// The line that stood behind it then.
+    /// The line that followed in that scrape.
     next: Place,
 }
 
-/// Where a line is kept, until it is forgotten.
+/// Slot index of a line, valid until the line is evicted.
 pub(crate) type Place = u32;
 
-/// See the file's header.
+/// The scrape cache of one target.
 #[derive(Debug, Default)]
 pub(crate) struct Lines {
     places: Vec<Option<Known>>,
     free: Vec<Place>,
     by_text: HashTable<Place>,
     hasher: DefaultHashBuilder,
-    /// The page's first.
+    /// First line of the page.
     first: Place,
-    /// This scrape's number.
+    /// Sequence number of the current scrape.
     round: u64,
-    /// Lines that this scrape saw.
+    /// Number of distinct lines seen in the current scrape.
     seen: usize,
-    /// The last of them.
+    /// The line seen most recently.
     last: Option<Place>,
 }
 
 impl Lines {
-    /// The line that stood behind this one; behind none, the first.
+    /// Returns the predicted successor of `place`, or the first line for `None`.
     pub fn behind(&self, place: Option<Place>) -> Option<(Place, &Known)> {
         let next = match place {
             None => self.first,
@@ -51,18 +51,18 @@ impl Lines {
         Some((next, self.get(next)?))
     }
 
-    /// A line.
+    /// Returns the line in slot `place`.
     pub fn get(&self, place: Place) -> Option<&Known> {
         self.places.get(place as usize)?.as_ref()
     }
 
-    /// The line of this text.
+    /// Looks up a line by its text.
     pub fn find(&self, text: &str) -> Option<Place> {
         let same = |place: &Place| self.get(*place).is_some_and(|known| *known.text == *text);
         self.by_text.find(self.hasher.hash_one(text), same).copied()
     }
 
-    /// Notes a line that is not known.
+    /// Inserts a line that is not yet cached.
     pub fn insert(&mut self, text: &str, id: Option<SeriesId>, timed: bool) -> Place {
         let known = Known { text: text.into(), id, timed, round: 0, next: Place::MAX };
         let place = self.free.pop().unwrap_or_else(|| {
@@ -77,12 +77,12 @@ impl Lines {
         place
     }
 
-    /// A scrape begins.
+    /// Starts a new scrape.
     pub fn begin(&mut self) {
         (self.round, self.seen, self.last) = (self.round + 1, 0, None);
     }
 
-    /// This scrape's next line is this one; gives its series.
+    /// Marks `place` as the next line of the current scrape and returns its series.
     pub fn see(&mut self, place: Place) -> Option<SeriesId> {
         match self.last.replace(place).and_then(|last| self.places[last as usize].as_mut()) {
             Some(last) => last.next = place,
@@ -95,7 +95,7 @@ impl Lines {
         known.id
     }
 
-    /// Forgets the lines that this scrape did not see; hands each out.
+    /// Evicts the lines missing from the current scrape, calling `each` on them.
     pub fn forget_unseen(&mut self, each: impl FnMut(&Known)) {
         if self.seen < self.by_text.len() {
             let round = self.round;
@@ -103,7 +103,7 @@ impl Lines {
         }
     }
 
-    /// Forgets lines; hands each out.
+    /// Evicts the lines that satisfy `gone`, calling `each` on them.
     pub fn forget(&mut self, gone: impl Fn(&Known) -> bool, mut each: impl FnMut(&Known)) {
         for (place, slot) in self.places.iter_mut().enumerate() {
             let Some(known) = slot.take_if(|known| gone(known)) else { continue };
@@ -117,7 +117,7 @@ impl Lines {
         }
     }
 
-    /// All lines.
+    /// Iterates over all cached lines.
     pub fn iter(&self) -> impl Iterator<Item = &Known> {
         self.places.iter().flatten()
     }

@@ -1,5 +1,5 @@
-//! OAuth 2.0, the client's own credentials (RFC 6749, section 4.4): who asks a target shows
-//! a token, which another server gives for an id and a secret, and which ends.
+//! OAuth 2.0 client credentials grant (RFC 6749, section 4.4): exchanges a client ID and secret for
+//! an expiring access token.
 
 use crate::client::{Client, header, secret};
 use bytes::Bytes;
@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use synod_prom_yaml::{Http, OAuth2};
 use tokio::sync::Mutex;
 
-/// A token is not shown in its last moments: what it is for takes time.
+/// Tokens are refreshed this long before they expire, to allow for request time.
 const MARGIN: Duration = Duration::from_secs(10);
-/// Bytes of an answer that are read.
+/// Maximum size of a token response.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
-/// Gets tokens. Cheap to clone.
+/// Fetches and caches access tokens. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct OAuth(Arc<Inner>);
 
@@ -27,19 +27,19 @@ struct Inner {
 
 #[derive(Default)]
 struct Held {
-    /// As a header, and until when it is good.
+    /// The `Authorization` header value and its expiry.
     token: Option<(HeaderValue, Option<Instant>)>,
-    /// The server wants the secret in the body; else it is a header.
+    /// Whether the server expects the credentials in the body instead of a header.
     in_body: bool,
 }
 
-/// What a server answers.
+/// The token endpoint's response.
 #[derive(serde::Deserialize)]
 struct Answer {
     access_token: String,
     #[serde(default)]
     token_type: String,
-    /// Seconds; some write them as a text.
+    /// Lifetime in seconds. Some servers send it as a string.
     #[serde(default)]
     expires_in: serde_json::Value,
 }
@@ -56,7 +56,7 @@ impl OAuth {
         Ok(OAuth(Arc::new(Inner { settings: settings.clone(), client, held: Mutex::default() })))
     }
 
-    /// What a request is to show. A token is got when there is none that lasts.
+    /// Returns the `Authorization` header value, fetching a new token if needed.
     pub async fn authorization(&self) -> Result<HeaderValue, String> {
         let mut held = self.0.held.lock().await;
         if let Some((token, until)) = &held.token
@@ -67,7 +67,7 @@ impl OAuth {
         let begun = Instant::now();
         let mut answer = self.ask(held.in_body).await?;
         if answer.status().is_client_error() {
-            // The other way, which counts from then on if it is right.
+            // Try the other way of sending credentials, and remember it if it works.
             let other = self.ask(!held.in_body).await?;
             if other.status().is_success() {
                 held.in_body = !held.in_body;
@@ -96,7 +96,7 @@ impl OAuth {
 
     async fn ask(&self, in_body: bool) -> Result<Response<Bytes>, String> {
         let request = self.request(in_body)?;
-        // A client's requests may need a token, and a token needs one.
+        // Boxed because `Client::send` and this function are mutually recursive.
         let answer = Box::pin(self.0.client.send(request, ANSWER_BYTES_MAX)).await;
         answer.map_err(|why| format!("oauth2: asking for a token: {why}"))
     }

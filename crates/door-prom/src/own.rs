@@ -1,4 +1,4 @@
-//! What monitoring shows of itself.
+//! Metrics about the monitor itself.
 
 use crate::refused::Teller;
 use crate::store::Monitor;
@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 use synod_metrics::{Counter, Family, Histogram, Page, counter, gauge, histogram};
 
-/// All families, in the page's order.
+/// The monitor's metric families, in exposition order.
 pub const METRICS: &[Family] = &[
     gauge("synod_monitor_series", "Series in memory."),
     gauge("synod_monitor_series_limit", "Series that there may be."),
@@ -79,15 +79,15 @@ pub const METRICS: &[Family] = &[
     gauge("synod_monitor_notifications_pending", "Alerts that wait for a receiver."),
 ];
 
-/// Counts of the monitor.
+/// The monitor's counters.
 #[derive(Default)]
 pub(crate) struct Own {
     pub refused: Counter,
-    /// Tells the log of them.
+    /// Rate-limited logging of rejected samples.
     pub teller: Teller,
     pub series_refused: Counter,
     pub skipped: Counter,
-    /// Scrapes and pushes without room on the disk.
+    /// Scrapes and pushes rejected for lack of disk space.
     pub no_room: Counter,
     answered: Counter,
     failed: Counter,
@@ -95,7 +95,7 @@ pub(crate) struct Own {
 }
 
 impl Own {
-    /// A request that began then has been answered.
+    /// Records the outcome and latency of an API request.
     pub fn answered(&self, begun: Instant, well: bool) {
         if well {
             self.answered.inc()
@@ -107,7 +107,7 @@ impl Own {
 }
 
 impl Monitor {
-    /// Writes the monitor's own families.
+    /// Writes the monitor's own metrics to `page`.
     pub fn show(&self, page: &mut Page) {
         page.describe(METRICS);
         let (stats, own) = (self.head().stats(), self.own());

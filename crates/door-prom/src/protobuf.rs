@@ -1,5 +1,5 @@
-//! Pages in Prometheus's protobuf form, which alone has native histograms: read as the text
-//! that they would be, with the histograms beside it.
+//! Decodes Prometheus's protobuf exposition format, the only one with native histograms, into the
+//! text format plus a list of histograms.
 
 use crate::json::value_text;
 use crate::push::families::{MetricFamily, samples};
@@ -9,23 +9,23 @@ use std::fmt::Write;
 use std::sync::Arc;
 use synod_promql::{Histogram, Labels, NAME, quoted};
 
-/// The page's content type.
+/// Content type of the format.
 pub(crate) const KIND: &str = "application/vnd.google.protobuf";
-/// The number of the type of histograms that are no counters.
+/// The `MetricType` value of gauge histograms.
 const GAUGE_HISTOGRAM: i32 = 5;
 
-/// A native histogram of a page.
+/// A scraped native histogram.
 #[derive(Clone, Debug)]
 pub(crate) struct Native {
-    /// Name and labels, as text has them.
+    /// Name and labels in the text format.
     pub series: String,
-    /// Its own time, ms.
+    /// Explicit timestamp in milliseconds, if any.
     pub at: Option<i64>,
     pub value: Arc<Histogram>,
 }
 
-/// The page as text, and its native histograms. What has native buckets has classic ones in
-/// the text only if those are wanted too.
+/// Returns the page as text, and its native histograms. The classic buckets of a native histogram
+/// are included in the text only if `classic` is set.
 pub(crate) fn read(mut body: &[u8], classic: bool) -> Result<(String, Vec<Native>), String> {
     let (mut text, mut natives) = (String::new(), Vec::new());
     while !body.is_empty() {
@@ -33,12 +33,12 @@ pub(crate) fn read(mut body: &[u8], classic: bool) -> Result<(String, Vec<Native
         let kinds = ["counter", "gauge", "summary", "untyped", "histogram", "gaugehistogram"];
         let kind = usize::try_from(family.kind).ok().and_then(|k| kinds.get(k));
         let kind = kind.ok_or_else(|| format!("{}: no type {}", family.name, family.kind))?;
-        // Of the kinds that the text has, a histogram that may fall is nearest to a histogram.
+        // The text format has no gauge histogram, and a histogram is the closest type.
         let kind = if *kind == "gaugehistogram" { "histogram" } else { kind };
         let help = family.help.replace('\\', "\\\\").replace('\n', "\\n");
         let _ = writeln!(text, "# HELP {} {help}\n# TYPE {} {kind}", family.name, family.name);
         for metric in family.metric {
-            // Whoever honours labels has to know of those too.
+            // Keep empty labels, which matter with `honor_labels`.
             let empty = metric.label.iter().filter(|l| l.value.is_empty()).map(|l| l.name.clone());
             let empty: Vec<String> = empty.collect();
             let at = metric.timestamp_ms.filter(|at| *at != 0);
@@ -65,7 +65,7 @@ pub(crate) fn read(mut body: &[u8], classic: bool) -> Result<(String, Vec<Native
     Ok((text, natives))
 }
 
-/// A series as the text form has it, with these labels that are empty.
+/// Formats a series in the text format, adding the labels in `empty` with empty values.
 fn line(labels: &Labels, empty: &[String]) -> String {
     let pairs = labels.iter().filter(|(n, _)| *n != NAME);
     let pairs = pairs.chain(empty.iter().map(|name| (&**name, "")));
@@ -73,7 +73,7 @@ fn line(labels: &Labels, empty: &[String]) -> String {
     format!("{}{{{}}}", labels.get(NAME), pairs.join(","))
 }
 
-/// Whether a message has native buckets is said by a zero bucket or by spans.
+/// Returns whether the message is a native histogram, which is indicated by a zero bucket or spans.
 pub(crate) fn is_native(w: &WrittenHistogram) -> bool {
     w.zero_threshold > 0.0
         || w.zero_count_int.unwrap_or(0) > 0

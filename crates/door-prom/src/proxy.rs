@@ -1,6 +1,5 @@
-//! Requests by way of a proxy: those of `http` are given to it with their whole address,
-//! those of `https` go through a tunnel that it makes (`CONNECT`). A proxy of SOCKS 5 makes
-//! connections of any kind, to the names that it knows.
+//! Proxy support. An HTTP proxy receives `http` requests with an absolute URL and tunnels `https`
+//! requests with `CONNECT`. A SOCKS5 proxy carries both and resolves host names itself.
 
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use hyper::rt::{Read, ReadBufCursor, Write};
@@ -21,18 +20,18 @@ use tower_service::Service;
 
 type Stream = MaybeHttpsStream<TokioIo<TcpStream>>;
 
-/// What a `proxy_url` begins with.
+/// Supported schemes of `proxy_url`.
 const SCHEMES: [&str; 4] = ["http://", "https://", "socks5://", "socks5h://"];
 
-/// Which requests go by way of which proxy.
+/// Selects the proxy for each request.
 pub(crate) struct Proxies {
     matcher: Matcher,
-    /// For the proxy itself, when a tunnel is asked for.
+    /// Headers sent with `CONNECT` requests.
     headers: HeaderMap,
 }
 
 impl Proxies {
-    /// As a section of the configuration wants it; `None`: by way of none.
+    /// Builds the proxy selection from the settings. Returns `None` if no proxy is configured.
     pub fn new(settings: &Proxy) -> Result<Option<Arc<Proxies>>, String> {
         let matcher = if !settings.proxy_url.is_empty() {
             let url = &*settings.proxy_url;
@@ -65,18 +64,18 @@ impl Proxies {
         Ok(Some(Arc::new(Proxies { matcher, headers })))
     }
 
-    /// What a request that is given to a proxy itself says to be let through.
+    /// Returns the `Proxy-Authorization` header for a plain HTTP request to `uri`.
     pub fn authorization(&self, uri: &Uri) -> Option<HeaderValue> {
         let plain = uri.scheme_str() == Some("http");
         self.matcher.intercept(uri).filter(|_| plain)?.basic_auth().cloned()
     }
 }
 
-/// Connects to where a request goes, or to the proxy before that.
+/// A connector that dials either the destination or its proxy.
 #[derive(Clone)]
 pub(crate) struct Dialer {
     tcp: HttpConnector,
-    /// To proxies, which may be behind TLS.
+    /// Connector for proxies, which may use TLS.
     tls: HttpsConnector<HttpConnector>,
     proxies: Option<Arc<Proxies>>,
 }
@@ -110,7 +109,6 @@ impl Dialer {
     }
 }
 
-/// Why there is no connection.
 type Failed = Box<dyn Error + Send + Sync>;
 
 impl Service<Uri> for Dialer {
@@ -151,19 +149,19 @@ impl Service<Uri> for Dialer {
     }
 }
 
-/// A proxy, for people.
+/// Describes a proxy for error messages.
 fn named(via: &Intercept) -> String {
     format!("the proxy {}", via.uri().authority().map_or("", |a| a.as_str()))
 }
 
-/// A connection, and whether it is to a proxy that is told whole addresses.
+/// A connection, and whether it leads to a proxy that expects absolute URLs.
 pub(crate) struct Dialed {
     stream: Stream,
     proxied: bool,
 }
 
 impl Dialed {
-    /// One that the request does not know to be by way of a proxy.
+    /// Wraps a direct or transparently proxied connection.
     fn plain(stream: TokioIo<TcpStream>) -> Dialed {
         Dialed { stream: MaybeHttpsStream::Http(stream), proxied: false }
     }

@@ -1,5 +1,5 @@
-//! Remote-read: samples, not streamed chunks; of all nodes, unless `nodes=local` asks for this
-//! one's, as the nodes ask each other.
+//! Remote-read with sampled responses; streamed chunks are not supported. Reads from all nodes
+//! unless the request has `nodes=local`, which nodes use among themselves.
 
 use crate::encoding::unsnapped;
 use crate::form::Form;
@@ -15,9 +15,9 @@ use prost::Message;
 use synod_promql::{Labels, Matcher, Series, Source, all_take};
 
 const TEXT: &str = "text/plain; charset=utf-8";
-/// Samples of an answer, at most.
+/// Maximum number of samples in a response.
 const SAMPLES_MAX: usize = 20_000_000;
-/// Queries of a request, and the matchers of all of them.
+/// Maximum number of queries, and of matchers in total, in a request.
 const QUERIES_MAX: usize = 64;
 const MATCHERS_MAX: usize = 256;
 
@@ -27,7 +27,7 @@ fn bad(why: String) -> Told {
     (StatusCode::BAD_REQUEST, why)
 }
 
-/// Answers `POST /api/v1/read`.
+/// Handles `POST /api/v1/read`.
 pub(crate) fn remote(monitor: &Monitor, request: &Request<Bytes>) -> Response<Bytes> {
     match read(monitor, request) {
         Ok(body) => Response::builder()
@@ -49,7 +49,7 @@ fn read(monitor: &Monitor, request: &Request<Bytes>) -> Result<Bytes, Told> {
     let form = Form::of(request, &[]);
     let source = monitor.fan(&form, monitor.0.settings.query_timeout);
     let source = source.map_err(|e| (e.status, e.why))?;
-    // Who asks from outside knows the series with these labels; other nodes know them without.
+    // External clients see series with the external labels; other nodes see them without.
     let config = monitor.config();
     let external = match form.get("nodes") {
         Some("local") => &[][..],
@@ -78,7 +78,7 @@ fn read(monitor: &Monitor, request: &Request<Bytes>) -> Result<Bytes, Told> {
         results.push(QueryResult { timeseries: found.into_iter().map(time_series).collect() });
     }
     for why in source.warnings() {
-        // The form has no place for it.
+        // The response format cannot carry warnings.
         tracing::warn!(error = why, "what is read lacks what a node has seen");
     }
     let body = ReadResponse { results }.encode_to_vec();
@@ -86,7 +86,7 @@ fn read(monitor: &Monitor, request: &Request<Bytes>) -> Result<Bytes, Told> {
     packed.map(Bytes::from).map_err(|e| (StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))
 }
 
-/// A series' own labels come first.
+/// Adds the external labels that the series does not already have.
 fn with_external(labels: &Labels, external: &[(String, String)]) -> Labels {
     let missing = external.iter().filter(|(name, _)| labels.get(name).is_empty());
     missing.fold(labels.clone(), |labels, (name, value)| labels.with(name, value))

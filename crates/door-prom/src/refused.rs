@@ -1,5 +1,5 @@
-//! What is refused is no secret: the sender's status says whether to try again, a target shows
-//! the reason, and the log tells it once in a while.
+//! Reporting of rejected samples: a status code tells the sender whether to retry, the target's
+//! status shows the reason, and rejections are logged at a limited rate.
 
 use crate::store::held;
 use http::StatusCode;
@@ -7,13 +7,13 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use synod_tsdb::Refused;
 
-/// The log tells of refused samples once in so long.
+/// Minimum interval between log messages about rejected samples.
 const TELL_EVERY: Duration = Duration::from_secs(60);
-/// What is so much older than now, ms, is late because of its sender.
+/// A sample older than this many milliseconds is late because of its sender, not this node's clock.
 const RECENT: i64 = 60_000;
 
-/// What a sender is answered: 503 says that the same may be taken soon, 429 that there is too
-/// much of it, 400 that it is wrong for good.
+/// Maps a rejection to an HTTP status: 503 if it is temporary, 429 for too many series, and 400 if
+/// it is permanent.
 pub(crate) fn status_of(why: &Refused) -> StatusCode {
     match why {
         Refused::Full(_) | Refused::NoRoom | Refused::Gone => StatusCode::SERVICE_UNAVAILABLE,
@@ -22,8 +22,8 @@ pub(crate) fn status_of(why: &Refused) -> StatusCode {
     }
 }
 
-/// The reason in words; `newest`: the time of the newest sample that there is. If that is ahead of
-/// the clock, a clock is what is wrong.
+/// Formats a rejection. If `newest`, the latest stored timestamp, is in the future, adds a hint
+/// about clock skew.
 pub(crate) fn explained(why: &Refused, at: i64, now: i64, newest: i64) -> String {
     let late = [Refused::OutOfOrder, Refused::OutOfBounds, Refused::TooOld, Refused::LateHistogram];
     let ahead = newest.saturating_sub(now) / 1_000;
@@ -37,12 +37,13 @@ pub(crate) fn explained(why: &Refused, at: i64, now: i64, newest: i64) -> String
     )
 }
 
-/// Counts what is refused until the log is told.
+/// Counts rejected samples between log messages.
 #[derive(Default)]
 pub(crate) struct Teller(Mutex<(Option<Instant>, u64)>);
 
 impl Teller {
-    /// So many samples were refused, the first of them for this reason.
+    /// Counts rejected samples and logs them if a message is due. `why` describes the first
+    /// rejection.
     pub fn note(&self, samples: usize, why: impl FnOnce() -> String) {
         let mut known = held(&self.0);
         known.1 += samples as u64;

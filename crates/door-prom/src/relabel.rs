@@ -5,35 +5,35 @@ use regex::Regex;
 use std::fmt;
 use synod_promql::Labels;
 
-/// What a rule does.
+/// A relabelling action.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Action {
-    /// Sets the target label to the replacement if the pattern takes the source.
+    /// Sets the target label to the replacement if the pattern matches the source.
     Replace,
     /// Sets the target label to the source in lower case.
     Lowercase,
     /// Sets the target label to the source in upper case.
     Uppercase,
-    /// Drops what the pattern does not take.
+    /// Drops the label set unless the pattern matches the source.
     Keep,
-    /// Drops what the pattern takes.
+    /// Drops the label set if the pattern matches the source.
     Drop,
-    /// Drops what has another value in the target label than the source.
+    /// Drops the label set unless the target label equals the source.
     KeepEqual,
-    /// Drops what has the source's value in the target label.
+    /// Drops the label set if the target label equals the source.
     DropEqual,
     /// Sets the target label to a hash of the source, modulo `modulus`.
     HashMod,
-    /// Copies labels whose names the pattern takes to the name in the replacement.
+    /// Copies labels whose names match the pattern to the name given by the replacement.
     LabelMap,
-    /// Removes labels whose names the pattern takes.
+    /// Removes labels whose names match the pattern.
     LabelDrop,
-    /// Removes labels whose names the pattern does not take.
+    /// Removes labels whose names do not match the pattern.
     LabelKeep,
 }
 
 impl Action {
-    /// By its name in a configuration, in any case.
+    /// Parses an action name, ignoring case.
     pub fn named(name: &str) -> Option<Action> {
         Some(match &*name.to_ascii_lowercase() {
             "replace" => Action::Replace,
@@ -52,26 +52,26 @@ impl Action {
     }
 }
 
-/// One rule.
+/// A relabelling rule.
 #[derive(Clone, Debug)]
 pub struct Rule {
-    /// What it does.
+    /// The action to perform.
     pub action: Action,
     /// Labels whose values, joined by the separator, are the source.
     pub source: Vec<String>,
-    /// Between the values of the source.
+    /// Separator between the source values.
     pub separator: String,
-    /// What the source (or a label's name) is held against.
+    /// Pattern matched against the source or a label name.
     pub pattern: Pattern,
     /// For [`Action::HashMod`].
     pub modulus: u64,
     /// The label that is set or compared.
     pub target: String,
-    /// What is set, with `$1` and `${name}` for what the pattern took.
+    /// Replacement text, in which `$1` and `${name}` refer to capture groups.
     pub replacement: String,
 }
 
-/// A pattern, anchored at both ends; `.` takes any character.
+/// A regular expression anchored at both ends, in which `.` matches any character.
 #[derive(Clone)]
 pub struct Pattern {
     text: String,
@@ -79,7 +79,7 @@ pub struct Pattern {
 }
 
 impl Pattern {
-    /// Compiles it.
+    /// Compiles a pattern.
     pub fn new(text: &str) -> Result<Pattern, String> {
         let regex =
             synod_promql::pattern::anchored(text).map_err(|e| format!("pattern {text:?}: {e}"))?;
@@ -116,7 +116,7 @@ impl PartialEq for Rule {
 }
 
 impl Rule {
-    /// A rule with Prometheus's defaults.
+    /// Creates a rule with Prometheus's defaults.
     pub fn new(action: Action) -> Rule {
         Rule {
             action,
@@ -129,7 +129,7 @@ impl Rule {
         }
     }
 
-    /// Whether its parts fit together, as Prometheus demands.
+    /// Checks that the fields are valid for the action, following Prometheus's rules.
     pub fn check(&self) -> Result<(), String> {
         let default = Rule::new(self.action);
         let needs_target = matches!(
@@ -182,7 +182,7 @@ impl Rule {
         values.join(&self.separator)
     }
 
-    /// `None`: dropped.
+    /// Applies the rule. Returns `None` if the label set is dropped.
     fn apply(&self, labels: Labels) -> Option<Labels> {
         let source = self.source_of(&labels);
         let kept = |keep: bool, labels| keep.then_some(labels);
@@ -236,19 +236,19 @@ fn plain_but_pattern(rule: &Rule, default: &Rule) -> bool {
         && rule.replacement == default.replacement
 }
 
-/// Whether a label may have this name: any text but the empty one.
+/// Returns whether `name` is a valid label name. Any non-empty string is.
 pub(crate) fn is_label_name(name: &str) -> bool {
     !name.is_empty()
 }
 
-/// The last eight bytes of the MD5 of the text: what Prometheus takes, so that both put a
-/// target into the same shard.
+/// Returns the last eight bytes of the MD5 digest, as Prometheus does, so that both assign a target
+/// to the same shard.
 fn hash(text: &str) -> u64 {
     let digest = md5::compute(text.as_bytes());
     u64::from_be_bytes(digest[8..].try_into().expect("eight of sixteen bytes"))
 }
 
-/// All rules in turn; `None`: one of them dropped it.
+/// Applies the rules in order. Returns `None` if any rule drops the label set.
 pub fn relabel(labels: Labels, rules: &[Rule]) -> Option<Labels> {
     rules.iter().try_fold(labels, |labels, rule| rule.apply(labels))
 }

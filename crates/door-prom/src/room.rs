@@ -1,47 +1,48 @@
-//! Room on the disk: monitoring shares it with the keyspace, whose node stops when it cannot
-//! write. So monitoring stops before that: with less than the reserve free, only what the
-//! cluster's own nodes and the rules say is taken (alerts have to go on), with less than half
-//! of it nothing, and the oldest blocks give way. The reserve is that of `synod-disk`.
+//! Disk space guard. Monitoring shares a disk with the keyspace, and the node stops if the keyspace
+//! cannot write, so monitoring must back off first. With less than the reserve free, only samples
+//! from the cluster's own nodes and from rules are ingested, so that alerts keep working. With less
+//! than half of it free, nothing is ingested and the oldest blocks are deleted. The reserve comes
+//! from `synod-disk`.
 
 use crate::store::{Monitor, held};
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// So much more than a bound, as a part of the reserve, has to be free until it counts as kept
-/// again: a disk at the bound would go to and fro.
+/// Hysteresis against flapping: to recover, free space must exceed the threshold by the reserve
+/// divided by this value.
 const MORE: u64 = 10;
-/// How often it is looked at least, whoever asks.
+/// Minimum interval between disk checks.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Tells the bytes of the disk with the series: in all, and what is free.
+/// Returns the total and free bytes of the disk that holds the series.
 pub type Disk = Arc<dyn Fn() -> Option<(u64, u64)> + Send + Sync>;
 
-/// What there is room for.
+/// The ingestion allowed by the free disk space.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Level {
-    /// All that comes.
+    /// All samples.
     All,
-    /// What the cluster's own nodes and rules say.
+    /// Only samples from the cluster's own nodes and from rules.
     Own,
-    /// Nothing.
+    /// No samples.
     Nothing,
 }
 
-/// See the file's header.
+/// Tracks free disk space and the resulting ingestion level.
 pub(crate) struct Room {
     disk: Disk,
-    /// As the settings have it.
+    /// The configured reserve.
     wanted: u64,
     level: AtomicU8,
-    /// What was free when it was looked last, and the reserve for that disk.
+    /// Free bytes at the last check. `reserve` is the effective reserve for that disk.
     free: AtomicU64,
     reserve: AtomicU64,
     looked: Mutex<Option<Instant>>,
 }
 
 impl Room {
-    /// Room above so many bytes; 0: the disk is not looked at.
+    /// Creates a guard with a reserve of `wanted` bytes. 0 disables it.
     pub fn new(disk: Disk, wanted: u64) -> Room {
         Room {
             disk,
@@ -61,12 +62,12 @@ impl Room {
         }
     }
 
-    /// Bytes that are to stay free; 0: none.
+    /// Returns the effective reserve in bytes, or 0 if there is none.
     pub fn reserve(&self) -> u64 {
         self.reserve.load(Ordering::Relaxed)
     }
 
-    /// Looks at the disk, if that was not done just now. A change is told once.
+    /// Checks the disk unless it was checked recently, and logs any change of level.
     pub fn look(&self) {
         let mut looked = held(&self.looked);
         if looked.is_some_and(|at| at.elapsed() < LOOK_EVERY) {
@@ -75,7 +76,7 @@ impl Room {
         *looked = Some(Instant::now());
         let Some((all, free)) = (self.disk)().filter(|_| self.wanted > 0) else { return };
         let reserve = match synod_disk::reserve(all) {
-            // A setting above the default counts up to a tenth of the disk.
+            // A setting above the default is capped at a tenth of the disk.
             usual if self.wanted > synod_disk::RESERVE_MAX => usual.max(self.wanted.min(all / 10)),
             usual => usual.min(self.wanted),
         };
@@ -105,15 +106,16 @@ impl Room {
         }
     }
 
-    /// Whether so many bytes may be written that make others superfluous: half of the
-    /// reserve stays even while both are there.
+    /// Returns whether `bytes` of replacement data can be written. Half of the reserve must stay
+    /// free while both the old and the new data exist.
     pub fn fits(&self, bytes: u64) -> bool {
         let free = self.free.load(Ordering::Relaxed);
         free.saturating_sub(self.reserve() / 2) >= bytes
     }
 
-    /// Returns how many bytes of old blocks must go so that half of the reserve is free again, and counts
-    /// them as free. Returns 0 if all `evictable` bytes would not be enough: history is not given up in vain.
+    /// Returns how many bytes of old blocks must be deleted to free half of the reserve, and counts
+    /// them as free. Returns 0 if deleting all `evictable` bytes would not suffice, so that history
+    /// is not lost for nothing.
     pub fn take_shortfall(&self, evictable: u64) -> u64 {
         let shortfall = (self.reserve() / 2).saturating_sub(self.free.load(Ordering::Relaxed));
         if shortfall > evictable {
@@ -123,7 +125,7 @@ impl Room {
         shortfall
     }
 
-    /// Why something is not taken.
+    /// Returns the error message for a rejected scrape or push.
     fn why(&self) -> String {
         format!(
             "the disk has {} bytes free, and monitoring leaves {} bytes to the keyspace \
@@ -134,7 +136,7 @@ impl Room {
     }
 }
 
-/// What there is room for, if it was for `before` until now.
+/// Computes the new level, applying hysteresis relative to `before`.
 fn level(before: Level, free: u64, reserve: u64) -> Level {
     let kept = |bound: u64, level: Level| {
         let more = if before >= level { reserve / MORE } else { 0 };
@@ -150,8 +152,8 @@ fn level(before: Level, free: u64, reserve: u64) -> Level {
 }
 
 impl Monitor {
-    /// Whether there is room for what is scraped or pushed, `own`: off the cluster's own
-    /// nodes. A refusal is counted.
+    /// Checks that there is disk space for a scrape or push, and counts a rejection. `own` marks a
+    /// scrape of the cluster's own nodes.
     pub(crate) fn has_room(&self, own: bool) -> Result<(), String> {
         let most = if own { Level::Own } else { Level::All };
         if self.0.room.level() <= most {

@@ -1,4 +1,4 @@
-//! Which methods the paths of the API have.
+//! Allowed HTTP methods of each API path.
 
 use crate::budget::check_parameters;
 use crate::encoding::{BODY_BYTES_MAX, decoded};
@@ -8,7 +8,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 
 const FORM: &str = "application/x-www-form-urlencoded";
 
-/// The methods of a path; `None`: there is none such.
+/// Returns the allowed methods, or `None` for an unknown path.
 pub(crate) fn methods(path: &str) -> Option<&'static [Method]> {
     const READ: &[Method] = &[Method::GET];
     const FORMS: &[Method] = &[Method::GET, Method::POST];
@@ -35,7 +35,7 @@ pub(crate) fn methods(path: &str) -> Option<&'static [Method]> {
     Some(methods)
 }
 
-/// That a path does not have a request's method, and which it has.
+/// Builds a 405 response with an `Allow` header.
 pub(crate) fn not_allowed(allowed: &[Method]) -> Response<Bytes> {
     let text = "Method Not Allowed\n".to_owned();
     let mut answer = plain(StatusCode::METHOD_NOT_ALLOWED, "text/plain; charset=utf-8", text);
@@ -46,7 +46,7 @@ pub(crate) fn not_allowed(allowed: &[Method]) -> Response<Bytes> {
     answer
 }
 
-/// The body of a request that is a form.
+/// Returns the decompressed body of a form request.
 pub(crate) fn form_body(request: &Request<Bytes>) -> Result<Bytes, Failure> {
     let kind = request.headers().get(header::CONTENT_TYPE);
     let kind = kind.and_then(|kind| kind.to_str().ok()).unwrap_or(FORM);

@@ -1,4 +1,4 @@
-//! Pulling: which targets there are, and a task for each.
+//! Scrape manager: tracks the targets and runs one task for each.
 
 use crate::client::Client;
 use crate::config::Job;
@@ -21,33 +21,33 @@ use synod_promql::Labels;
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 
-/// How often the list of targets is looked at.
+/// Poll interval for the target list.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// A job that could not be started is tried again after so long.
+/// Retry delay for a job that failed to start.
 const TRY_AGAIN: Duration = Duration::from_secs(10);
-/// How often it is looked whether the log is back.
+/// Poll interval while waiting for log replay.
 const READY_AFTER: Duration = Duration::from_millis(20);
-/// Targets that relabelling dropped, of which the labels are shown.
+/// Maximum number of dropped targets per job whose labels the API shows.
 const DROPPED_SHOWN: usize = 100;
-/// The cluster around a monitor.
+/// The monitor's interface to its cluster.
 #[derive(Clone)]
 pub struct Surroundings {
-    /// This node's name; empty: there is no other.
+    /// This node's name, or empty if there is no cluster.
     pub node: String,
-    /// How the members of the cluster are scraped.
+    /// Scrape job for the cluster's members.
     pub job: Job,
-    /// Their labels, with `__address__`; asked again every second.
+    /// Returns each member's labels, including `__address__`. Polled every second.
     pub members: Arc<dyn Fn() -> Vec<Labels> + Send + Sync>,
-    /// The cluster's registry of services.
+    /// The cluster's service registry.
     pub registry: Registry,
-    /// The other nodes, which queries ask too.
+    /// Returns the other nodes, to which queries fan out.
     pub peers: Arc<dyn Fn() -> Vec<Peer> + Send + Sync>,
-    /// The disk with the data.
+    /// Reports the usage of the data disk.
     pub disk: Disk,
 }
 
 impl Surroundings {
-    /// No cluster at all: what is pushed and configured is all there is.
+    /// Returns a standalone environment, with only pushed metrics and configured targets.
     pub fn none() -> Surroundings {
         Surroundings {
             node: String::new(),
@@ -60,27 +60,27 @@ impl Surroundings {
     }
 }
 
-/// Between two looks at the files with certificates.
+/// Poll interval for certificate files.
 const REREAD_EVERY: Duration = Duration::from_secs(60);
 
-/// What requests to a job's targets are made by; or why there can be none at present: then
-/// they are down.
+/// A job's HTTP client, or the error from creating it. In the error case the job's targets are
+/// down.
 type Reach = Arc<RwLock<Result<Client, String>>>;
 
-/// The targets of a job, and what scrapes them.
+/// A scrape pool: the targets of one job and their tasks.
 struct Pool {
     job: Arc<Job>,
-    /// They are the cluster's nodes.
+    /// Whether the targets are the cluster's own nodes.
     own: bool,
     client: Reach,
-    /// What the files with its certificates held when that was made.
+    /// Contents of the certificate files when `client` was created.
     certificates: Vec<Vec<u8>>,
     sources: Vec<Source>,
     tasks: HashMap<TargetKey, (Target, JoinHandle<()>)>,
     failed: String,
-    /// What the sources said at the last look.
+    /// Targets discovered at the last poll.
     found: Vec<Labels>,
-    /// There are more targets than the job allows: none is scraped, and each says so.
+    /// Whether `target_limit` is exceeded, in which case every target fails with that error.
     too_many: Arc<AtomicBool>,
 }
 
@@ -92,9 +92,9 @@ impl Drop for Pool {
     }
 }
 
-/// Keeps a task for each target.
+/// Keeps one task running per target.
 pub(crate) async fn manage(monitor: Monitor, around: Surroundings) {
-    // What is scraped is later than all that the log holds.
+    // Wait for log replay, so that scraped samples are appended after the replayed ones.
     while !monitor.is_ready() {
         tokio::time::sleep(READY_AFTER).await;
     }
@@ -131,18 +131,18 @@ pub(crate) async fn manage(monitor: Monitor, around: Surroundings) {
     }
 }
 
-/// Says which jobs cannot be started that could before, or for another reason.
+/// Logs the job failures that are new since `before`.
 fn tell(failed: &Failed, before: &Failed) {
     for (job, why) in failed.iter().filter(|f| !before.contains(f)) {
         tracing::error!(job, error = why, "the job is not scraped");
     }
 }
 
-/// Jobs that cannot be started, and why.
+/// Names and errors of the jobs that failed to start.
 type Failed = Vec<(String, String)>;
 
-/// A pool for each job; those of jobs that are as before stay. `read`: the configuration was
-/// read again.
+/// Returns one pool per job, reusing the pools of unchanged jobs. `read` means that the
+/// configuration was reloaded.
 fn started(
     jobs: &[Job],
     before: Vec<Pool>,
@@ -155,7 +155,7 @@ fn started(
     let (mut pools, mut failed) = (Vec::new(), Failed::new());
     for job in jobs {
         match before.remove(&job.name) {
-            // Files may hold something else by now.
+            // On reload, restart a job that uses TLS files, since they may have changed.
             Some(pool) if *pool.job == *job && !(read && job.http.tls_config.reads_files()) => {
                 failed.extend(pool.try_again().map(|why| (job.name.clone(), why)));
                 pools.push(pool);
@@ -196,25 +196,25 @@ impl Pool {
         })
     }
 
-    /// Why its targets cannot be asked at present, if so.
+    /// Returns the error from creating the HTTP client, if any.
     fn unreachable(&self) -> Option<String> {
         self.client.read().unwrap_or_else(PoisonError::into_inner).as_ref().err().cloned()
     }
 
-    /// Shows new certificates once they are there: the old ones end.
+    /// Recreates the client when the certificate files change, since old certificates expire.
     fn reread(&mut self) {
         let now = self.job.http.tls_config.contents();
         if now == self.certificates {
             return;
         }
-        // A pair that does not fit yet is being written.
+        // A mismatched certificate and key are probably still being written.
         if let Ok(client) = Client::new(&self.job.http) {
             *self.client.write().unwrap_or_else(PoisonError::into_inner) = Ok(client);
             self.certificates = now;
         }
     }
 
-    /// Looks whether that is so still.
+    /// Retries creating a failed client, and returns the error if it still fails.
     fn try_again(&self) -> Option<String> {
         self.unreachable()?;
         let client = Client::new(&self.job.http);
@@ -222,7 +222,7 @@ impl Pool {
         self.unreachable()
     }
 
-    /// Brings the tasks in line with what the sources say.
+    /// Reconciles the scrape tasks with the discovered targets.
     fn follow(&mut self, found: Vec<Labels>, monitor: &Monitor) {
         if found == self.found {
             return;
@@ -274,7 +274,7 @@ impl Pool {
     }
 }
 
-/// Scrapes one target for as long as it is wanted. When that ends, so do its series.
+/// Scrapes one target until the task is aborted, at which point its series are marked stale.
 async fn follow(
     monitor: Monitor,
     client: Reach,
@@ -283,7 +283,7 @@ async fn follow(
     own: bool,
 ) {
     let mut scraper = Scraper::new(monitor.clone(), target.clone());
-    // Not all at one moment.
+    // Spread the targets across the interval.
     let mut hasher = DefaultHasher::new();
     target.url.hash(&mut hasher);
     let spread = hasher.finish() % target.every.as_millis().max(1) as u64;
@@ -310,7 +310,7 @@ async fn follow(
     }
 }
 
-/// What comes in the target's time, or that nothing did.
+/// Awaits `fetching` with the target's scrape timeout.
 async fn within<T>(
     target: &Target,
     fetching: impl Future<Output = Result<T, String>>,
@@ -318,16 +318,16 @@ async fn within<T>(
     let begun = Instant::now();
     let fetched = tokio::time::timeout(target.timeout, fetching).await;
     match fetched {
-        // Where this process had to wait itself, what came late may be there before its timer.
+        // If this process was stalled, a late response can be ready before the timer fires.
         Ok(fetched) if begun.elapsed() <= target.timeout => fetched,
         _ => Err(format!("no answer within {} s", target.timeout.as_secs_f64())),
     }
 }
 
-/// What was refused of a page, if anything; or why there is none.
+/// `Ok` with a description of any rejected samples, or `Err` if the scrape failed.
 type Scraped = Result<String, String>;
 
-/// Notes how a scrape went.
+/// Records the outcome of a scrape in the target's status.
 fn note(monitor: &Monitor, target: &Target, took: Duration, scraped: Scraped) {
     note_in(&mut monitor.targets(), target, took, scraped);
 }

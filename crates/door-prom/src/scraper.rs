@@ -1,4 +1,4 @@
-//! From the pages of one target to samples.
+//! Converts the scraped pages of one target into samples.
 
 use crate::config::ScrapeLimits;
 use crate::exposition::{self, Line, Taker, exemplar_of, pairs_of};
@@ -16,33 +16,33 @@ use std::time::Duration;
 use synod_promql::{Histogram, Labels, NAME, SCHEMAS, STALE};
 use synod_tsdb::{Exemplar, Refused, SeriesId};
 
-/// Whether a node of this cluster answered, with its name.
+/// Metric that shows whether a cluster node responded, labelled with the node's name.
 const NODE_STATUS: &str = "node_status";
 
-/// A page, and whether it is OpenMetrics.
+/// A scraped response body and its format.
 pub(crate) struct Page {
     pub text: Bytes,
     pub openmetrics: bool,
-    /// Those that the text cannot have.
+    /// Native histograms, which the text cannot represent.
     pub histograms: Vec<Native>,
 }
 
-/// A sample of a page.
+/// A parsed sample.
 struct Row<'a> {
-    /// None: its line was not there before.
+    /// Slot in the scrape cache, or `None` for a new line.
     place: Option<Place>,
     series: &'a str,
     value: f64,
     at: Option<i64>,
 }
 
-/// A page as it is read.
+/// A visitor that collects the rows of a page.
 struct Rows<'a, 'b> {
     known: &'b Lines,
-    /// The last line's.
+    /// Cache slot of the previous line.
     place: Option<Place>,
     rows: Vec<Row<'a>>,
-    /// By the row's number.
+    /// Exemplars with their row index.
     exemplars: Vec<(usize, &'a str)>,
     says: Vec<(&'a str, &'a str, &'a str)>,
 }
@@ -68,24 +68,24 @@ impl<'a> Taker<'a> for Rows<'a, '_> {
     }
 }
 
-/// Turns pages of one target into samples.
+/// Scrape state of one target.
 pub(crate) struct Scraper {
     monitor: Monitor,
     target: Target,
     known: Lines,
-    /// What is on the page has these labels. `up` lacks the node's name, so that the nodes'
-    /// differ in their instance alone, as rules that count members expect it.
+    /// Labels added to scraped series. `up` omits the node's name, so that it differs between nodes
+    /// only by `instance`, as rules that count members expect.
     labels: Labels,
     own: HashMap<&'static str, SeriesId>,
-    /// Of this scrape.
+    /// Rejections in the current scrape.
     refused: Refusals,
 }
 
-/// What was refused of a page of which the rest was taken.
+/// Samples rejected from an otherwise successful scrape.
 #[derive(Default)]
 struct Refusals {
     count: usize,
-    /// Why the first of it was.
+    /// Reason for the first rejection.
     why: String,
 }
 
@@ -97,7 +97,7 @@ impl Refusals {
         self.count += 1;
     }
 
-    /// In words; empty if nothing was.
+    /// Describes the rejections, or returns an empty string if there were none.
     fn told(&self) -> String {
         match self.count {
             0 => String::new(),
@@ -106,7 +106,7 @@ impl Refusals {
     }
 }
 
-/// What a page held.
+/// Sample and series counts of one scrape.
 #[derive(Default)]
 struct Count {
     read: usize,
@@ -124,16 +124,16 @@ impl Scraper {
         Scraper { monitor, target, known, labels, own, refused }
     }
 
-    /// The labels of a line; `None`: relabelling drops it. The target's labels come first,
-    /// and what is on the page under their names is kept as `exported_…`; unless the job
-    /// honours the page's.
+    /// Returns the final labels of a line, or `None` if relabelling drops it. Without
+    /// `honor_labels`, target labels win and conflicting scraped labels are renamed to
+    /// `exported_…`.
     fn labels_of(&self, series: &str, kinds: &Kinds<'_>) -> Result<Option<Labels>, String> {
         let job = &self.target.job;
         let pairs = pairs_of(series)?;
         let own = Labels::new(pairs.iter().map(|(n, v)| (&**n, &**v)));
         let mut labels = with_even_bounds(own, kinds);
         for (name, value) in self.labels.iter() {
-            // An empty one says that there is to be none.
+            // An explicitly empty label suppresses the target's label too.
             if job.honor_labels && pairs.iter().any(|(n, _)| n == name) {
                 continue;
             }
@@ -155,7 +155,8 @@ impl Scraper {
         Ok(Some(labels))
     }
 
-    /// Takes a page, or why there is none. Gives what was refused of it, or why it is no page.
+    /// Ingests the result of a scrape. Returns a description of any rejected samples, or the error
+    /// that failed the scrape.
     pub fn take(
         &mut self,
         at: i64,
@@ -181,8 +182,8 @@ impl Scraper {
         read.map(|()| self.refused.told())
     }
 
-    /// Appends a page's samples. A page that cannot be read, or that its job has limits against, is
-    /// not taken at all; of others only what there is no room for is refused.
+    /// Appends a page's samples. A parse error or an exceeded job limit rejects the whole page.
+    /// Storage rejections affect only individual samples.
     fn read(&mut self, at: i64, page: &Page, count: &mut Count) -> Result<(), String> {
         let text =
             std::str::from_utf8(&page.text).map_err(|_| "the page is not UTF-8".to_owned())?;
@@ -195,7 +196,7 @@ impl Scraper {
         };
         exposition::read(text, page.openmetrics, &mut read).map_err(|e| e.to_string())?;
         let Rows { mut rows, exemplars, says, .. } = read;
-        // Histograms are rows behind those of the text.
+        // Histogram rows follow the float rows.
         let numbers = rows.len();
         rows.extend(page.histograms.iter().map(|h| Row {
             place: self.known.find(&h.series),
@@ -222,7 +223,7 @@ impl Scraper {
         let exemplars = exemplars.collect::<Result<Vec<_>, String>>()?;
         let given = self.know(new, &mut rows, count);
         for (what, name, text) in says {
-            // OpenMetrics names counters' families without the suffix of their series.
+            // OpenMetrics names a counter family without the `_total` suffix of its series.
             if page.openmetrics && kinds.get(name) == Some(&"counter") {
                 self.monitor.learn(what, &format!("{name}_total"), text);
             } else {
@@ -239,7 +240,7 @@ impl Scraper {
                     .note(|| format!("{}: {}", row.series, self.monitor.explained(at, &why)));
             }
         }
-        // Those of which all was refused are made anew the next time.
+        // Series left without samples are removed, and recreated by the next scrape.
         let gone: HashSet<SeriesId> = self.monitor.release(&given).into_iter().collect();
         self.forget(&gone);
         for (row, (labels, value, own)) in exemplars {
@@ -253,8 +254,8 @@ impl Scraper {
         Ok(())
     }
 
-    /// The labels of lines that were not there before, and how many are kept in all. No
-    /// series is made: the page may be refused yet.
+    /// Computes the labels of uncached lines and counts the rows kept. Creates no series, because
+    /// the page may still be rejected.
     fn relabelled<'a>(
         &self,
         rows: &[Row<'a>],
@@ -277,7 +278,7 @@ impl Scraper {
         Ok(new)
     }
 
-    /// Whether a line is kept, one of these if it was not there before.
+    /// Returns whether a row survives relabelling, consulting `new` for uncached lines.
     fn keeps(&self, row: &Row<'_>, new: &HashMap<&str, Option<Labels>>) -> bool {
         match row.place.and_then(|place| self.known.get(place)) {
             Some(known) => known.id.is_some(),
@@ -285,8 +286,8 @@ impl Scraper {
         }
     }
 
-    /// Makes series of the lines that were not there before; gives these. One that there is no
-    /// room for is tried again with the next page.
+    /// Creates and returns the series for uncached lines. A rejected series is retried on the next
+    /// scrape.
     fn know(
         &mut self,
         mut new: HashMap<&str, Option<Labels>>,
@@ -296,7 +297,7 @@ impl Scraper {
         let mut given = Vec::new();
         for row in rows.iter_mut().filter(|row| row.place.is_none()) {
             let Some(labels) = new.remove(row.series) else {
-                // It is there twice.
+                // The line occurs twice on the page.
                 row.place = self.known.find(row.series);
                 continue;
             };
@@ -315,15 +316,15 @@ impl Scraper {
         given
     }
 
-    /// Forgets the lines of series that are no more.
+    /// Evicts the cached lines of removed series.
     fn forget(&mut self, gone: &HashSet<SeriesId>) {
         if !gone.is_empty() {
             self.known.forget(|known| known.id.is_some_and(|id| gone.contains(&id)), |_| {});
         }
     }
 
-    /// Appends samples, of which so many are kept; gives their series. Those behind the
-    /// numbers are seen, but not appended.
+    /// Appends the first `numbers` rows, which are floats, and only marks the rest as seen. Returns
+    /// each row's series. `kept` is a capacity hint.
     fn append(
         &mut self,
         at: i64,
@@ -362,13 +363,13 @@ impl Scraper {
                 });
             }
         }
-        // They are made anew the next time.
+        // The next scrape recreates these series.
         self.forget(&gone);
         ids
     }
 
-    /// Series that are not on the page any more end; all of them if there is no page.
-    /// Those with times of their own just stop, unless the job says otherwise.
+    /// Writes staleness markers for series missing from the page, or for all series if the scrape
+    /// failed. Series with explicit timestamps get none unless the job enables it.
     fn end_what_is_gone(&mut self, at: i64, read: bool) {
         if !read {
             self.known.begin();
@@ -382,7 +383,7 @@ impl Scraper {
         }
     }
 
-    /// What the scrape says of itself.
+    /// Appends the scrape's own metrics, such as `up`.
     fn say(&mut self, at: i64, facts: &[(&'static str, f64)]) {
         let (mut samples, mut given) = (Vec::new(), Vec::new());
         for &(name, value) in facts {
@@ -411,11 +412,11 @@ impl Scraper {
     }
 }
 
-/// What families of a page are.
+/// Metric types by family name.
 type Kinds<'a> = HashMap<&'a str, &'a str>;
 
-/// The bounds of histograms and the ranks of summaries as Prometheus 3 writes them, however
-/// the page does: `1` and `1.0` are one series.
+/// Normalises `le` and `quantile` values as Prometheus 3 does, so that `1` and `1.0` are the same
+/// series.
 fn with_even_bounds(labels: Labels, kinds: &Kinds<'_>) -> Labels {
     let name = labels.get(NAME);
     let bound = match name.strip_suffix("_bucket") {
@@ -429,7 +430,7 @@ fn with_even_bounds(labels: Labels, kinds: &Kinds<'_>) -> Labels {
     }
 }
 
-/// As OpenMetrics wants it: always with a point or an exponent, the latter of two digits.
+/// Formats a float as OpenMetrics requires: always with a decimal point or a two-digit exponent.
 fn even(v: f64) -> String {
     let size = v.abs();
     if size != 0.0 && !(1e-4..1e21).contains(&size) {
@@ -439,7 +440,7 @@ fn even(v: f64) -> String {
     format!("{v}{point}")
 }
 
-/// A histogram within the job's bounds: made as coarse as that takes.
+/// Reduces a histogram's resolution until it meets the job's limits.
 fn bounded(value: &Arc<Histogram>, limits: &ScrapeLimits) -> Result<Arc<Histogram>, String> {
     let most = if limits.buckets == 0 { usize::MAX } else { limits.buckets };
     let finest = limits.finest.unwrap_or(*SCHEMAS.end());
@@ -483,7 +484,7 @@ fn check(labels: &Labels, limits: &ScrapeLimits) -> Result<(), String> {
 
 impl Drop for Scraper {
     fn drop(&mut self) {
-        // The target is not wanted any more (or the process ends).
+        // The target was removed or the process is exiting, so mark its series stale.
         let end_timed = self.target.job.end_timed;
         let ends = self.known.iter().filter(|known| end_timed || !known.timed);
         let mut ended: Vec<_> = ends.filter_map(|known| Some((known.id?, STALE))).collect();

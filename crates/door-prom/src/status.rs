@@ -1,4 +1,4 @@
-//! `/api/v1/status/…`: what a monitor is and holds.
+//! The `/api/v1/status/…` endpoints.
 
 use crate::form::Form;
 use crate::json::{Failure, list, text};
@@ -9,10 +9,10 @@ use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 use synod_promql::{NAME, duration_text};
 
-/// Entries of each list of `status/tsdb`, unless the request says.
+/// Default length of each list in `status/tsdb`.
 const ENTRIES: usize = 10;
 
-/// The most frequent one, and how often it occurs.
+/// Returns the most frequent item and its count.
 fn commonest<'a>(all: impl Iterator<Item = &'a str>) -> (String, u64) {
     let mut counts = BTreeMap::new();
     all.for_each(|one| *counts.entry(one).or_insert(0) += 1);
@@ -21,14 +21,15 @@ fn commonest<'a>(all: impl Iterator<Item = &'a str>) -> (String, u64) {
 }
 
 impl Monitor {
-    /// Series in memory, how many there may be, and how often a new one was refused.
+    /// Returns the number of series in memory, the series limit, and the number of rejected new
+    /// series.
     pub fn series_used(&self) -> (u64, u64, u64) {
         let count = self.head().stats().series as u64;
         (count, self.0.settings.limits.series as u64, self.own().series_refused.get())
     }
 
-    /// The metric with most series in memory and its label with most values, each with that number. It looks at
-    /// all series.
+    /// Returns the in-memory metric with the most series and that metric's label with the most
+    /// values, each with its count. Scans all series.
     pub fn widest(&self) -> [(String, u64); 2] {
         let all = self.head().labels_of(&[], i64::MIN, i64::MAX);
         let metric = commonest(all.iter().map(|labels| labels.get(NAME)));
@@ -54,7 +55,7 @@ impl Monitor {
         )
     }
 
-    /// How much is kept, as Prometheus says it: a time, and a size if there is one.
+    /// Formats the retention as Prometheus does: a time, and a size if one is set.
     fn retention(&self) -> String {
         let limits = self.limits();
         let time = duration_text(limits.retention);
@@ -122,7 +123,7 @@ impl Monitor {
     }
 }
 
-/// The largest, so many of them, each as a name with its value.
+/// Serialises the `most` largest entries as a JSON list of names and values.
 fn top(all: impl IntoIterator<Item = (String, usize)>, most: usize) -> String {
     let mut all: Vec<(String, usize)> = all.into_iter().collect();
     all.sort_by(|a, b| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
@@ -133,7 +134,7 @@ fn top(all: impl IntoIterator<Item = (String, usize)>, most: usize) -> String {
     out
 }
 
-/// A size in the largest unit of which it has a whole number.
+/// Formats a size in the largest unit that divides it evenly.
 fn size_text(bytes: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let power = if bytes == 0 { 0 } else { (bytes.trailing_zeros() / 10) as usize };
@@ -141,7 +142,8 @@ fn size_text(bytes: u64) -> String {
     format!("{}{}", bytes >> (10 * power), units[power])
 }
 
-/// Grafana takes a server with a map of features for another product: there is none here.
+/// Returns the build information. It omits `features`, which would make Grafana detect a different
+/// product.
 pub(crate) fn build_info() -> String {
     let version = env!("CARGO_PKG_VERSION");
     format!(

@@ -1,4 +1,4 @@
-//! The monitor: what it takes and what it is asked for.
+//! The `Monitor`: startup, ingestion and shared state.
 
 use crate::client::Client;
 use crate::config::Config;
@@ -26,34 +26,35 @@ use synod_promql::{Histogram, Labels, Matcher, STALE, Sample, Series, Source};
 use synod_tsdb::{Exemplar, Gather, Head, Limits, NoExemplar, Refused, SeriesId, Taken};
 use tokio::sync::Semaphore;
 
-/// How far ahead of this node's clock a sample may be, ms.
+/// Maximum time that a sample may be ahead of this node's clock, in milliseconds.
 const AHEAD_MAX: i64 = 600_000;
-/// Families whose meaning is kept.
+/// Maximum number of families with stored metadata.
 const MEANINGS_MAX: usize = 20_000;
 
-/// How a monitor works.
+/// Settings of a monitor.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Where its log is.
+    /// Data directory.
     pub dir: PathBuf,
-    /// Bounds of what it keeps.
+    /// Storage limits.
     pub limits: Limits,
-    /// What was taken is durable after so long: a crash loses no more.
+    /// Sync interval of the log, and thus the most data that a crash can lose.
     pub sync_every: Duration,
-    /// Bytes of the disk that are left to others, a tenth of it at most; 0: none.
+    /// Disk space in bytes to leave free; 0 disables the check. A value above the default is capped
+    /// at a tenth of the disk.
     pub reserve: u64,
-    /// What a query may take.
+    /// Resource limits of a query.
     pub query: synod_promql::Limits,
-    /// How long a query may take, at most.
+    /// Maximum query duration.
     pub query_timeout: Duration,
-    /// A `prometheus.yml` with what is scraped, evaluated and sent besides.
+    /// Path of a `prometheus.yml` with additional scrape jobs, rules and receivers.
     pub config: Option<PathBuf>,
-    /// Rules, and who is told of alerts, besides.
+    /// Rules and alert receivers in addition to those in `config`.
     pub rules: RuleSettings,
 }
 
 impl Settings {
-    /// The defaults, with the log in this folder.
+    /// Returns the default settings with `dir` as the data directory.
     pub fn in_dir(dir: &Path) -> Settings {
         Settings {
             dir: dir.to_owned(),
@@ -69,13 +70,13 @@ impl Settings {
 }
 
 impl Settings {
-    /// Where what was pushed to the gateway is kept.
+    /// Returns the path of the file that stores the Pushgateway groups.
     fn pushed_file(&self) -> PathBuf {
         self.dir.with_extension("pushed")
     }
 }
 
-/// Why a monitor cannot be started.
+/// An error from starting a monitor.
 #[derive(Debug)]
 pub struct StartError(String);
 
@@ -87,15 +88,15 @@ impl fmt::Display for StartError {
 
 impl std::error::Error for StartError {}
 
-/// Monitoring of this process. Cheap to clone.
+/// A handle to this process's monitoring. Cheap to clone.
 #[derive(Clone)]
 pub struct Monitor(pub(crate) Arc<Shared>);
 
-/// What is known of all targets.
+/// The status of all targets.
 #[derive(Default)]
 pub(crate) struct Targets {
     pub active: BTreeMap<TargetKey, TargetStatus>,
-    /// By job: how many relabelling dropped, and some of them.
+    /// Per job, the number of targets dropped by relabelling and the labels of some of them.
     pub dropped: BTreeMap<String, (usize, Vec<Labels>)>,
 }
 
@@ -114,27 +115,28 @@ pub(crate) struct Shared {
     node: String,
     peers: Arc<dyn Fn() -> Vec<Peer> + Send + Sync>,
     silent: Silent,
-    /// For the cluster's own nodes.
+    /// Client for requests to other cluster nodes.
     client: Client,
     pub rules: Rules,
-    /// Those that what is taken is sent on to.
+    /// Remote-write queues.
     outboxes: RwLock<Vec<Arc<Outbox>>>,
     pub started: SystemTime,
-    /// Whether the configuration was good when it was read last, and when one that counts was.
+    /// Whether the last configuration load succeeded, and the time of the last successful load.
     pub loaded: Mutex<(bool, SystemTime)>,
-    /// What the log holds is back.
+    /// Whether log replay has finished.
     pub ready: AtomicBool,
-    /// Samples taken.
+    /// Number of samples ingested.
     pub taken: AtomicU64,
-    /// Why the log is not written any more.
+    /// The error that currently prevents writing the log.
     pub failed: Mutex<Option<String>>,
-    /// Of queries that run at a time.
+    /// Limits the number of concurrent queries.
     pub turns: Arc<Semaphore>,
-    /// They end when their channel does.
+    /// Background threads. Each exits when its sender is dropped.
     threads: Mutex<Vec<(Sender<()>, JoinHandle<()>)>>,
 }
 
-/// Twice the processors, since some wait for other nodes.
+/// Returns the query concurrency limit: twice the CPU count, since some queries wait for other
+/// nodes.
 fn queries_at_once() -> usize {
     2 * std::thread::available_parallelism().map_or(2, std::num::NonZero::get).max(2)
 }
@@ -143,15 +145,15 @@ pub(crate) fn held<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
     lock.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Unix time, ms.
+/// Returns the Unix time in milliseconds.
 pub(crate) fn now_ms() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as i64)
 }
 
 impl Monitor {
-    /// Begins to bring back what the log holds; once that is done, to scrape the cluster
-    /// around it and what the configuration names. Nobody has to wait for it: until then
-    /// its pages say that it is not ready. Call it within a runtime: its tasks run there.
+    /// Starts a monitor without waiting for log replay. Until replay finishes the API reports "not
+    /// ready"; then scraping of the cluster and the configured targets begins. Must be called
+    /// within a Tokio runtime, on which it spawns tasks.
     pub fn start(settings: Settings, around: Surroundings) -> Result<Monitor, StartError> {
         let config = read_config(&settings).map_err(StartError)?;
         let groups = rules::load(&settings, &config).map_err(StartError)?;
@@ -205,8 +207,7 @@ impl Monitor {
         Ok(monitor)
     }
 
-    /// Reads the configuration file and the rule files again; what they say counts from then
-    /// on. If one cannot be read, all stays as it was.
+    /// Reloads the configuration and rule files. If any file is invalid, nothing changes.
     pub fn reload(&self) -> Result<(), String> {
         let done = self.load_again();
         let mut loaded = held(&self.0.loaded);
@@ -226,19 +227,19 @@ impl Monitor {
         self.0.config()
     }
 
-    /// Whether what the log holds is back.
+    /// Returns whether log replay has finished.
     pub fn is_ready(&self) -> bool {
         self.0.ready.load(Ordering::Acquire)
     }
 
-    /// Makes durable what was taken, and ends the log. Blocks.
+    /// Flushes ingested samples and closes the log. Blocks until done.
     pub fn close(&self) {
         if let Some(blocks) = self.blocks() {
             blocks.stop();
         }
         for (stop, thread) in std::mem::take(&mut *held(&self.0.threads)) {
             drop(stop);
-            // A panic there was told when it came.
+            // Any panic has already been reported.
             let _ = thread.join();
         }
     }
@@ -251,8 +252,8 @@ impl Monitor {
         self.0.head.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The series with these labels. Whoever may have no sample for it gives it back by
-    /// [`Monitor::release`].
+    /// Returns the series with these labels, creating it if needed. A caller that might not append
+    /// a sample must call [`Monitor::release`].
     pub(crate) fn series(&self, labels: &Labels) -> Result<SeriesId, Refused> {
         let found = self.head_mut().series(labels);
         if found.is_err() {
@@ -261,12 +262,12 @@ impl Monitor {
         found
     }
 
-    /// Gives back series, each as often as it was given; those without a sample go, and are told.
+    /// Releases series, once per acquisition. Removes and returns those that have no samples.
     pub(crate) fn release(&self, ids: &[SeriesId]) -> Vec<SeriesId> {
         if ids.is_empty() { Vec::new() } else { self.head_mut().release(ids) }
     }
 
-    /// Counts refused samples of one time, and has the log tell of them.
+    /// Counts and logs the rejected samples of one timestamp.
     fn note_refused(&self, at: i64, refused: &[(SeriesId, Refused)]) {
         self.0.own.refused.add(refused.len() as u64);
         let Some((id, why)) = refused.first() else { return };
@@ -276,12 +277,12 @@ impl Monitor {
         });
     }
 
-    /// Why a sample of this time was refused, in words.
+    /// Formats the reason why a sample at `at` was rejected.
     pub(crate) fn explained(&self, at: i64, why: &Refused) -> String {
         explained(why, at, now_ms(), self.head().newest())
     }
 
-    /// Takes samples of one time; gives those that were refused.
+    /// Appends samples that share a timestamp and returns the rejected ones.
     pub(crate) fn append(&self, at: i64, samples: &[(SeriesId, f64)]) -> Vec<(SeriesId, Refused)> {
         if let Some(why) = self.refuses(at) {
             let refused: Vec<_> = samples.iter().map(|(id, _)| (*id, why.clone())).collect();
@@ -300,7 +301,7 @@ impl Monitor {
             }
         }
         self.0.taken.fetch_add((taken.len() + late.len()) as u64, Ordering::Relaxed);
-        // Under the head's lock, so that the log has a series' samples in their order.
+        // Keep the head locked, so that each series' samples reach the log in order.
         let mut gather = held(&self.0.gather);
         gather.add(&head, at, &taken);
         gather.add_late(&head, at, &late);
@@ -314,16 +315,16 @@ impl Monitor {
         refused
     }
 
-    /// Why samples of this time are not taken, whatever they are.
+    /// Returns the reason for rejecting every sample at `at`, if there is one.
     fn refuses(&self, at: i64) -> Option<Refused> {
         if at > now_ms() + AHEAD_MAX {
-            // It would make all that is true seem old.
+            // A sample far in the future would make all correct samples look too old.
             return Some(Refused::Ahead);
         }
         (self.0.room.level() == Level::Nothing).then_some(Refused::NoRoom)
     }
 
-    /// Takes histograms of one time; gives those that were refused.
+    /// Appends histograms that share a timestamp and returns the rejected ones.
     pub(crate) fn append_histograms(
         &self,
         at: i64,
@@ -334,7 +335,7 @@ impl Monitor {
             self.note_refused(at, &refused);
             return refused;
         }
-        // That a series ended is said by a number, whatever it is of.
+        // Staleness markers are always stored as floats, even for histogram series.
         let ended = all.iter().filter(|(_, h)| h.is_stale()).map(|(id, _)| (*id, STALE));
         let ended: Vec<(SeriesId, f64)> = ended.collect();
         let mut refused = if ended.is_empty() { Vec::new() } else { self.append(at, &ended) };
@@ -357,7 +358,7 @@ impl Monitor {
         refused
     }
 
-    /// Takes an exemplar of a series.
+    /// Stores an exemplar of a series and forwards it to remote-write receivers.
     pub fn exemplar(&self, series: &Labels, exemplar: Exemplar) -> Result<(), NoExemplar> {
         let new = held(&self.0.kept.exemplars).add(series, exemplar.clone())?;
         let id = self.head().find(series);
@@ -369,7 +370,7 @@ impl Monitor {
         Ok(())
     }
 
-    /// Notes what a page says about a family.
+    /// Records `TYPE`, `HELP` or `UNIT` metadata for a family.
     pub(crate) fn learn(&self, what: &str, name: &str, says: &str) {
         let known = |m: &Meaning| match what {
             "TYPE" => m.kind == says,
@@ -393,12 +394,12 @@ impl Monitor {
         }
     }
 
-    /// What is known of families, by their names. Whoever holds it keeps pages from being learnt from.
+    /// Returns the metadata by family name. Holding the guard blocks metadata updates.
     pub(crate) fn meanings(&self) -> RwLockReadGuard<'_, BTreeMap<String, Meaning>> {
         self.0.meanings.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Why the log is not written any more, if so.
+    /// Returns the error that currently prevents writing the log, if any.
     pub fn log_failure(&self) -> Option<String> {
         held(&self.0.failed).clone()
     }
@@ -407,7 +408,7 @@ impl Monitor {
         self.0.outboxes.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How sending on to others goes.
+    /// Returns the status of each remote-write receiver.
     pub fn receivers(&self) -> Vec<ReceiverStatus> {
         self.outboxes().iter().map(|outbox| outbox.status()).collect()
     }
@@ -440,7 +441,7 @@ impl Monitor {
         self.0.settings.pushed_file()
     }
 
-    /// This node's name, if there may be others.
+    /// Returns this node's name, which is empty outside a cluster.
     pub(crate) fn node(&self) -> &str {
         &self.0.node
     }
@@ -459,12 +460,12 @@ impl Shared {
         self.config.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// So many samples of the log were left out.
+    /// Counts samples skipped during log replay.
     pub fn note_skipped(&self, samples: u64) {
         self.own.skipped.add(samples);
     }
 
-    /// The newest sample's time.
+    /// Returns the timestamp of the newest sample.
     pub fn newest(&self) -> i64 {
         self.head.read().unwrap_or_else(PoisonError::into_inner).newest()
     }

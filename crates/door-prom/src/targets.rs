@@ -1,4 +1,4 @@
-//! What is scraped: from the labels that a source gives to a target with an address.
+//! Builds scrape targets from discovered labels.
 
 use crate::config::Job;
 use crate::discovery::ADDRESS;
@@ -7,34 +7,35 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use synod_promql::{Labels, duration, duration_text};
 
-/// Labels that a job and relabelling set to say how a target is scraped.
+/// The label that sets a target's scrape interval. Like the labels below, it comes from the job or
+/// from relabelling.
 pub const INTERVAL: &str = "__scrape_interval__";
 const TIMEOUT: &str = "__scrape_timeout__";
 const PATH: &str = "__metrics_path__";
 const SCHEME: &str = "__scheme__";
 const PARAM: &str = "__param_";
-/// The name of a node of this cluster, in what is discovered of it.
+/// The discovery label that holds a cluster node's name.
 pub const NODE: &str = "__meta_synod_node";
 
-/// What is scraped.
+/// A scrape target.
 #[derive(Clone, Debug)]
 pub struct Target {
     /// The job it belongs to.
     pub job: Arc<Job>,
-    /// As its source gave it, with the job's defaults.
+    /// Labels before relabelling, including the job's defaults.
     pub discovered: Labels,
-    /// Labels of all its series.
+    /// Labels added to all of the target's series.
     pub labels: Labels,
-    /// Where its page is.
+    /// Scrape URL.
     pub url: String,
-    /// How often.
+    /// Scrape interval.
     pub every: Duration,
-    /// How long a scrape may take.
+    /// Scrape timeout.
     pub timeout: Duration,
 }
 
 impl PartialEq for Target {
-    /// Whether it is scraped the same way with the same result.
+    /// Returns whether both targets are scraped the same way and produce the same series.
     fn eq(&self, other: &Target) -> bool {
         self.job == other.job
             && self.labels == other.labels
@@ -45,29 +46,29 @@ impl PartialEq for Target {
     }
 }
 
-/// How a target is.
+/// The health of a target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Health {
     /// Not scraped yet.
     Unknown,
-    /// The last scrape worked.
+    /// The last scrape succeeded.
     Up,
-    /// It did not.
+    /// The last scrape failed.
     Down,
 }
 
-/// What is known of a target.
+/// The scrape status of a target.
 #[derive(Clone, Debug)]
 pub struct TargetStatus {
-    /// Which.
+    /// The target.
     pub target: Target,
-    /// How it is.
+    /// Result of the last scrape.
     pub health: Health,
-    /// When it was scraped last.
+    /// Time of the last scrape.
     pub last: Option<SystemTime>,
-    /// How long that took.
+    /// Duration of the last scrape.
     pub took: Duration,
-    /// Why it failed, if it did; if it worked, what was refused of its page.
+    /// Error of the last scrape or, if it succeeded, a description of any rejected samples.
     pub error: String,
 }
 
@@ -78,11 +79,11 @@ impl TargetStatus {
     }
 }
 
-/// Which target: one job scrapes no page twice for the same labels.
+/// A target's identity: job name, labels and URL. Duplicates are scraped only once.
 pub(crate) type TargetKey = (String, Labels, String);
 
 impl Target {
-    /// Its name, if it is a node of this cluster.
+    /// Returns the node name if the target is a cluster node, or else an empty string.
     pub fn node(&self) -> &str {
         self.discovered.get(NODE)
     }
@@ -91,7 +92,7 @@ impl Target {
         (self.job.name.clone(), self.labels.clone(), self.url.clone())
     }
 
-    /// The target that a source's labels stand for; `None`: relabelling drops it.
+    /// Builds a target from discovered labels. Returns `None` if relabelling drops it.
     pub(crate) fn new(job: &Arc<Job>, discovered: &Labels) -> Result<Option<Target>, String> {
         let discovered = with_defaults(job, discovered);
         let Some(labels) = relabel(discovered.clone(), &job.relabel) else { return Ok(None) };
@@ -144,7 +145,7 @@ fn with_defaults(job: &Job, discovered: &Labels) -> Labels {
             usually(&format!("{PARAM}{name}"), first);
         }
     }
-    // A target that is scraped more often than its job has less time.
+    // Cap the default timeout at the target's own interval.
     let every = duration(labels.get(INTERVAL)).unwrap_or(i64::MAX);
     let timeout = every.min(job.timeout.as_millis() as i64);
     if labels.get(TIMEOUT).is_empty() {

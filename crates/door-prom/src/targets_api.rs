@@ -1,4 +1,4 @@
-//! What the API says of targets, and of what they say.
+//! API endpoints for targets and their metric metadata.
 
 use crate::form::Form;
 use crate::json::{Failure, labels, list, text};
@@ -11,7 +11,7 @@ use std::fmt::Write;
 use std::time::SystemTime;
 use synod_promql::{Labels, Matcher, NAME, all_take, duration_text, parse_selector};
 
-/// A family counts as a target's if it had a sample of it so long ago, ms.
+/// A family belongs to a target if it has a sample within this many milliseconds of now.
 const OF_LATE: i64 = 300_000;
 
 impl Monitor {
@@ -47,7 +47,7 @@ impl Monitor {
         Ok(out + "}}")
     }
 
-    /// The names of jobs.
+    /// Lists the job names.
     pub(crate) fn scrape_pools(&self) -> String {
         let config = self.config();
         let mut names: BTreeSet<String> = config.jobs.iter().map(|j| j.name.clone()).collect();
@@ -57,7 +57,7 @@ impl Monitor {
         out + "}"
     }
 
-    /// What targets say of metrics: `match_target`, `metric`, `limit`.
+    /// Lists metric metadata per target, filtered by `match_target`, `metric` and `limit`.
     pub(crate) fn targets_metadata(&self, form: &Form) -> Result<String, Failure> {
         let limit = form.limit().map_err(Failure::bad_data)?;
         let wanted = match form.get("match_target").filter(|m| !m.is_empty()) {
@@ -97,7 +97,7 @@ impl Monitor {
         Ok(out)
     }
 
-    /// The names of the series that a target had of late.
+    /// Returns the metric names that a target has exposed recently.
     fn families_of(&self, target: &Labels) -> BTreeSet<String> {
         let matcher = |(name, value): (&str, &str)| Matcher::new(name, "=", value).ok();
         let matchers: Vec<Matcher> = target.iter().filter_map(matcher).collect();

@@ -1,11 +1,11 @@
-//! `parse_query`: an expression as a tree in JSON, as user interfaces of Prometheus 3 draw
-//! and change it.
+//! The `parse_query` endpoint: serialises an expression as the JSON syntax tree that Prometheus 3
+//! UIs display and edit.
 
 use serde_json::{Value, json};
 use synod_promql::ast::{At, Edges, Expr, Many, Matching, Selector, When};
 use synod_promql::{Kind, Matcher, NAME, Node};
 
-/// The tree of an expression and the text that it was read from.
+/// Converts `node`, which was parsed from `query`, to JSON.
 pub(crate) fn of(node: &Node, query: &str) -> Value {
     let below = |node: &Node| of(node, query);
     match &node.expr {
@@ -29,7 +29,7 @@ pub(crate) fn of(node: &Node, query: &str) -> Value {
         }
         Expr::Call { function, args } => {
             let takes: Vec<&str> = function.takes.iter().map(|kind| short(*kind)).collect();
-            // -1: any number of the last.
+            // -1 means that the last argument may repeat.
             let optional = if function.variadic { -1 } else { function.optional as i64 };
             json!({
                 "type": "call",
@@ -64,8 +64,8 @@ pub(crate) fn of(node: &Node, query: &str) -> Value {
     }
 }
 
-/// A selector. Its name stands apart if it stands before the braces, and is a matcher
-/// behind the others too.
+/// Converts a selector. A metric name written before the braces becomes the `name` field and also
+/// the last matcher.
 fn selected(kind: &str, selector: &Selector, node: &Node, query: &str) -> Value {
     let apart = !query.get(node.span.start..).unwrap_or_default().starts_with('{');
     let (name, rest) = match selector.matchers.split_first() {
@@ -82,7 +82,7 @@ fn selected(kind: &str, selector: &Selector, node: &Node, query: &str) -> Value 
     tree
 }
 
-/// What looks at a moment.
+/// Creates a node with the `offset` and `@` modifiers.
 fn when(kind: &str, time: &When) -> Value {
     let (timestamp, edge) = match time.at {
         None => (None, None),

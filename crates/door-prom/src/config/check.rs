@@ -1,4 +1,4 @@
-//! From the file as it stands to what it means; errors name the place.
+//! Validates the parsed YAML and converts it to a `Config`. Errors include their location.
 
 use super::otlp::otlp;
 use super::remote::remote;
@@ -12,21 +12,21 @@ use synod_prom_yaml::{self as yaml, File, Section};
 use synod_promql::SCHEMAS;
 
 const MINUTE: Duration = Duration::from_secs(60);
-/// How long a scrape may take, unless the file says.
+/// Default scrape timeout.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// How often files of targets are looked at: cheap, and a change is to count at once.
+/// Poll interval for file-based discovery. Polling is cheap, and changes should apply promptly.
 const FILES_EVERY: Duration = Duration::from_secs(5);
 const REGISTRY_EVERY: Duration = Duration::from_secs(5);
 
 pub(super) type Checked<T> = Result<T, String>;
 
-/// Why a file cannot be used: in which section of which file, and what is wrong.
+/// A configuration error, with the file and section it occurred in.
 pub(super) struct Mistake<'a> {
-    /// Another file that the first one names, and what is in it.
+    /// Path and contents of the included file, if the error is in one.
     pub other: Option<&'a (String, String)>,
-    /// As `scrape_configs[0]`; nothing: the whole file.
+    /// Section path such as `scrape_configs[0]`; empty for the whole file.
     pub section: String,
-    /// What people know the section by.
+    /// Human-readable name of the section, such as the job name.
     pub name: String,
     pub why: String,
 }
@@ -38,7 +38,7 @@ impl From<String> for Mistake<'_> {
 }
 
 impl Mistake<'_> {
-    /// With its place, if that is found.
+    /// Formats the error, with its line and column if they can be found.
     pub fn told(&self, text: &str, base: &Path) -> String {
         let Mistake { other, section, name, why } = self;
         let text = other.map_or(text, |(_, text)| text);
@@ -72,7 +72,7 @@ pub(super) fn config(text: &str, base: &Path) -> Checked<Config> {
     checked(&file, scrapes, base).map_err(|mistake| mistake.told(text, base))
 }
 
-/// The files that `scrape_config_files` names, with what is in them.
+/// Returns the path and contents of each file in `scrape_config_files`.
 fn other_files(file: &File, base: &Path) -> Checked<Vec<(String, String)>> {
     let mut all = Vec::new();
     for pattern in &file.scrape_config_files {
@@ -88,7 +88,7 @@ fn other_files(file: &File, base: &Path) -> Checked<Vec<(String, String)>> {
     Ok(all)
 }
 
-/// A job of a file, by its number; `None`: of the first one.
+/// A scrape config with its source file (`None` for the main file) and its index in that file.
 type Listed<'a> = (Option<&'a (String, String)>, usize, &'a yaml::Scrape);
 
 fn checked<'a>(file: &File, scrapes: Vec<Listed<'a>>, base: &Path) -> Result<Config, Mistake<'a>> {
@@ -100,7 +100,7 @@ fn checked<'a>(file: &File, scrapes: Vec<Listed<'a>>, base: &Path) -> Result<Con
     note(&mut ignored, "otlp", file.otlp.ignored());
     note(&mut ignored, "storage.tsdb.retention", file.storage.tsdb.retention.ignored());
     let global = &file.global;
-    // They are wrong whether or not a job goes by them.
+    // Validate the global settings even if no job inherits them.
     let every = or_usual(time(&global.scrape_interval, "global.scrape_interval", MINUTE)?, MINUTE);
     if time(&global.scrape_timeout, "global.scrape_timeout", every)? > every {
         return Err("global.scrape_timeout is longer than global.scrape_interval"
@@ -168,7 +168,7 @@ fn checked<'a>(file: &File, scrapes: Vec<Listed<'a>>, base: &Path) -> Result<Con
     })
 }
 
-/// Where we are in the file, and what had no effect so far.
+/// Collects ignored fields, prefixed with the current section.
 pub(super) struct Notes<'a> {
     place: &'a str,
     ignored: &'a mut Vec<String>,
@@ -185,7 +185,7 @@ fn note(ignored: &mut Vec<String>, place: &str, fields: Vec<&'static str>) {
     ignored.extend(fields.iter().map(|field| format!("{place}{dot}{field}")));
 }
 
-/// What a job says, or all jobs; 0: none.
+/// Resolves a limit from the job's setting, the global setting and the default. 0 means unlimited.
 fn limit<T: Copy + Default + PartialEq>(own: Option<T>, all: Option<T>, usual: T) -> T {
     own.filter(|limit| *limit != T::default()).or(all).or(own).unwrap_or(usual)
 }
@@ -268,16 +268,17 @@ fn job(
     })
 }
 
-/// The finest schema whose buckets grow by this factor at least; `None`: any.
+/// Returns the highest schema whose bucket growth factor is at least `factor`, or `None` for no
+/// limit.
 fn finest(factor: Option<f64>) -> Checked<Option<i32>> {
     match factor {
         None => Ok(None),
         Some(factor) if factor.is_nan() || factor < 0.0 => {
             Err(format!("native_histogram_min_bucket_factor: {factor} is no factor"))
         }
-        // Nothing grows by less.
+        // Every schema grows by more than 1.
         Some(factor) if factor <= 1.0 => Ok(None),
-        // Those of schema n grow by 2^(2^-n).
+        // Buckets of schema n grow by 2^(2^-n).
         Some(factor) => {
             let schema = (-factor.log2().log2()).floor();
             let (coarsest, finest) = (*SCHEMAS.start(), *SCHEMAS.end());
@@ -294,7 +295,7 @@ fn scheme(scheme: &Option<String>) -> Checked<String> {
     }
 }
 
-/// What a section says of where its targets are.
+/// The service discovery settings of a section.
 struct Sources<'a> {
     fixed: &'a [yaml::Static],
     file: &'a [yaml::FileSd],
@@ -303,7 +304,8 @@ struct Sources<'a> {
     synod: &'a [yaml::SynodSd],
 }
 
-/// `relabelled`: the addresses may become others, so anything may be one at first.
+/// Validates the discovery settings. If `relabelled`, addresses are not checked because relabelling
+/// may rewrite them.
 fn discovery(
     found: &Sources<'_>,
     relabelled: bool,
@@ -460,12 +462,12 @@ fn bytes(text: &Option<String>, name: &str) -> Checked<Option<u64>> {
     size(text).map(Some).ok_or_else(|| format!("{name}: {text:?} is no size (such as 10MB)"))
 }
 
-/// What is zero is as if it were not there.
+/// Returns the default `usual` if `length` is zero.
 fn or_usual(length: Duration, usual: Duration) -> Duration {
     if length.is_zero() { usual } else { length }
 }
 
-/// A label has a name, whatever else it has.
+/// Rejects empty label names.
 fn named<'a>(mut names: impl Iterator<Item = &'a String>, place: &str) -> Checked<()> {
     match names.any(String::is_empty) {
         true => Err(format!("{place}: a label has no name")),
@@ -473,8 +475,8 @@ fn named<'a>(mut names: impl Iterator<Item = &'a String>, place: &str) -> Checke
     }
 }
 
-/// Bytes with their units, each 1,024 times the one before, as Prometheus has it: `10MB`,
-/// `1GB512MB`.
+/// Parses a size such as `10MB` or `1GB512MB` into bytes. Units are powers of 1,024, as in
+/// Prometheus.
 pub fn size(text: &str) -> Option<u64> {
     if text == "0" {
         return Some(0);
@@ -493,7 +495,7 @@ pub fn size(text: &str) -> Option<u64> {
     (!text.is_empty()).then_some(sum as u64)
 }
 
-/// Groups of targets as files and HTTP answers have them; YAML or JSON, which is YAML.
+/// Parses target groups from file or HTTP discovery, in YAML or JSON.
 pub(crate) fn groups(text: &str) -> Checked<Vec<Group>> {
     Ok(yaml::targets(text)?.into_iter().map(group).collect())
 }
@@ -502,7 +504,7 @@ fn group(listed: yaml::Static) -> Group {
     Group { targets: listed.targets, labels: listed.labels.into_iter().collect() }
 }
 
-/// Whether requests can be sent there.
+/// Checks that `text` is an HTTP or HTTPS URL.
 pub(super) fn url(text: &str) -> Checked<()> {
     let uri: Option<http::Uri> = text.parse().ok();
     match uri.as_ref().and_then(http::Uri::scheme_str) {
@@ -511,15 +513,15 @@ pub(super) fn url(text: &str) -> Checked<()> {
     }
 }
 
-/// An address without the name and the password that may stand in it, also where a slash in the
-/// password makes it a bad one.
+/// Redacts the username and password in a URL, even if a slash in the password makes the URL
+/// invalid.
 pub(crate) fn masked(url: &str) -> String {
     let after = url.find("://").map_or(0, |at| at + 3);
     let end = url[after..].find('/').map_or(url.len(), |at| after + at);
     let authority = &url[after..end];
     let host = authority.rsplit('@').next().unwrap_or(authority);
     let port = host.rsplit_once(':').map_or("", |(_, port)| port);
-    // What stands where a port does and is none may be the beginning of a password.
+    // A non-numeric port may really be the start of a password.
     let whole = host.ends_with(']') || port.bytes().all(|b| b.is_ascii_digit());
     match if whole { authority.rfind('@') } else { url[after..].rfind('@') } {
         Some(at) => format!("{}…{}", &url[..after], &url[after + at..]),
@@ -527,7 +529,7 @@ pub(crate) fn masked(url: &str) -> String {
     }
 }
 
-/// `$NAME` and `${NAME}` are variables of the environment, `$$` is a dollar.
+/// Expands the environment variables `$NAME` and `${NAME}`. `$$` is a literal dollar sign.
 fn expanded(text: &str) -> String {
     let (mut out, mut rest) = (String::new(), text);
     while let Some(at) = rest.find('$') {

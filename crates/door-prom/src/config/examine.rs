@@ -1,4 +1,4 @@
-//! Looking a configuration over without a server: the file, and those that it names.
+//! Offline validation of a configuration file and the files it references.
 
 use super::check::Mistake;
 use super::{Config, Discovery, Job, folder, groups};
@@ -11,22 +11,22 @@ use synod_prom_yaml::Http;
 use synod_promql::Labels;
 use synod_rules::RuleFile;
 
-/// What there is to say of a configuration file.
+/// The result of validating a configuration file.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Findings {
-    /// Why it cannot be used: file, place, field.
+    /// Errors, each with its file, position and field.
     pub wrong: Vec<String>,
-    /// Fields that are right and have no effect here.
+    /// Valid fields that Synod ignores.
     pub ignored: Vec<String>,
-    /// What is likely to be a mistake.
+    /// Warnings about likely mistakes.
     pub doubtful: Vec<String>,
-    /// Jobs in it.
+    /// Number of scrape jobs.
     pub jobs: usize,
-    /// Rule files that it names, and the rules in each.
+    /// Referenced rule files, each with its number of rules.
     pub rule_files: Vec<(String, usize)>,
 }
 
-/// A part of the file, for which things are found to be wrong.
+/// The section of the file being validated.
 struct Part<'a> {
     findings: &'a mut Findings,
     path: &'a Path,
@@ -35,7 +35,7 @@ struct Part<'a> {
 }
 
 impl Part<'_> {
-    /// Notes what is wrong, with its place in the file.
+    /// Records an error with its position in the file.
     fn wrong(&mut self, why: String) {
         let Part { findings, path, section, name } = self;
         let (section, name) = (section.clone(), name.to_owned());
@@ -44,7 +44,7 @@ impl Part<'_> {
         findings.wrong.push(format!("{}: {told}", path.display()));
     }
 
-    /// How it is named to people.
+    /// Returns the section's name for messages.
     fn place(&self) -> String {
         match self.name {
             "" => self.section.clone(),
@@ -54,7 +54,7 @@ impl Part<'_> {
 }
 
 impl Config {
-    /// Looks a file over.
+    /// Validates a configuration file and the files it references.
     pub fn examine(path: &Path) -> Findings {
         let mut findings = Findings::default();
         let config = match Config::load(path) {
@@ -94,7 +94,7 @@ impl Config {
     }
 }
 
-/// The targets that stand in the file itself.
+/// Validates a job's static targets.
 fn targets(job: &Job, part: &mut Part<'_>) {
     let shared = Arc::new(job.clone());
     let groups = job.discovery.iter().filter_map(|d| match d {
@@ -112,7 +112,7 @@ fn targets(job: &Job, part: &mut Part<'_>) {
     }
 }
 
-/// The rules in the files that a pattern names.
+/// Validates the rule files that match `pattern`.
 fn rule_files(pattern: &str, part: &mut Part<'_>) {
     let files = match glob(pattern) {
         Ok(files) => files,
@@ -147,7 +147,7 @@ fn rule_files(pattern: &str, part: &mut Part<'_>) {
     }
 }
 
-/// Files of targets, and how servers of targets are asked.
+/// Validates file discovery targets and HTTP discovery client settings.
 fn found(discovery: &[Discovery], part: &mut Part<'_>) {
     for one in discovery {
         match one {
@@ -181,7 +181,7 @@ fn target_files(pattern: &str, part: &mut Part<'_>) {
     }
 }
 
-/// Why requests cannot be made so.
+/// Returns the errors in HTTP client settings, such as missing credential files.
 fn requests(http: &Http) -> Vec<String> {
     let mut files = vec![&http.bearer_token_file];
     if let Some(basic) = &http.basic_auth {

@@ -1,4 +1,4 @@
-//! `prometheus.yml`: read, checked, and turned into what this crate acts on.
+//! Loading and validation of `prometheus.yml`.
 
 mod check;
 mod examine;
@@ -20,152 +20,154 @@ pub(crate) use check::{groups, masked};
 pub use examine::Findings;
 pub use otlp::{Naming, Otlp, Promoted};
 
-/// Bytes of a page, at most, if the file says nothing.
+/// Default size limit of a scrape response, in bytes.
 const PAGE_BYTES_MAX: u64 = 64 << 20;
 
-/// What a configuration says, checked.
+/// A validated configuration.
 #[derive(Clone, Default)]
 pub struct Config {
-    /// What is scraped.
+    /// Scrape jobs.
     pub jobs: Vec<Job>,
-    /// Patterns of rule files, relative ones by the configuration's folder.
+    /// Glob patterns of rule files, resolved against the configuration's directory.
     pub rule_files: Vec<String>,
-    /// How often rules are evaluated.
+    /// Rule evaluation interval.
     pub evaluation_every: Duration,
-    /// How far back from now rules look.
+    /// Offset into the past at which rules are evaluated.
     pub rule_query_offset: Duration,
-    /// Labels that alerts and remote systems get, unless a series has them.
+    /// Labels added to alerts and to series sent to remote systems, unless already present.
     pub external_labels: Vec<(String, String)>,
-    /// Where alerts go.
+    /// Alertmanagers that receive alerts.
     pub alertmanagers: Vec<Alertmanagers>,
-    /// Rules for alerts before they go there.
+    /// Relabelling rules applied to alerts before they are sent.
     pub alert_relabel: Vec<Rule>,
-    /// Where samples are sent on to.
+    /// Remote-write receivers.
     pub remote_write: Vec<RemoteWrite>,
-    /// How series are named that come by OTLP.
+    /// Naming of series ingested through OTLP.
     pub otlp: Otlp,
-    /// How old a sample may be that comes late, if the file says.
+    /// Out-of-order time window, if configured.
     pub out_of_order: Option<Duration>,
-    /// How long series are kept, if the file says.
+    /// Retention time, if configured.
     pub retention: Option<Duration>,
-    /// Bytes of series that are kept, if the file says.
+    /// Retention size in bytes, if configured.
     pub retention_bytes: Option<u64>,
-    /// Fields of the file that have no effect here, with their place.
+    /// Paths of the fields that Synod ignores.
     pub ignored: Vec<String>,
 }
 
 /// A scrape job.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Job {
-    /// Label `job` of its targets.
+    /// Value of the `job` label on its targets.
     pub name: String,
-    /// How often.
+    /// Scrape interval.
     pub every: Duration,
-    /// How long a scrape may take.
+    /// Scrape timeout.
     pub timeout: Duration,
     /// `http` or `https`.
     pub scheme: String,
-    /// Where the page is.
+    /// Metrics path.
     pub path: String,
-    /// Parameters of the request.
+    /// URL query parameters.
     pub params: Vec<(String, Vec<String>)>,
-    /// Labels on the page come before the target's.
+    /// Whether scraped labels take precedence over target labels.
     pub honor_labels: bool,
-    /// Times on the page count.
+    /// Whether scraped timestamps are used.
     pub honor_timestamps: bool,
-    /// Series with times on the page end when they vanish, as the others do.
+    /// Whether series with explicit timestamps also get staleness markers
+    /// (`track_timestamps_staleness`).
     pub end_timed: bool,
-    /// How a page that says no content type is read: as OpenMetrics, or as text.
+    /// Format assumed for a missing or unknown content type: `true` for OpenMetrics, `false` for
+    /// text.
     pub fallback: Option<bool>,
-    /// In which forms pages are asked for, as the header `Accept`.
+    /// Value of the `Accept` header.
     pub accept: String,
-    /// Protobuf is among them, for its native histograms.
+    /// Whether `accept` includes protobuf, which native histograms require.
     pub protobuf: bool,
-    /// Pages may come compressed.
+    /// Whether to request compressed responses.
     pub compressed: bool,
-    /// What has native buckets keeps its classic ones.
+    /// Whether to keep the classic buckets of native histograms too.
     pub classic: bool,
-    /// For targets.
+    /// Relabelling rules for targets.
     pub relabel: Vec<Rule>,
-    /// For samples.
+    /// Relabelling rules for samples.
     pub metric_relabel: Vec<Rule>,
-    /// Bounds.
+    /// Scrape limits.
     pub limits: ScrapeLimits,
-    /// Where targets come from.
+    /// Service discovery sources.
     pub discovery: Vec<Discovery>,
-    /// How requests are made.
+    /// HTTP client settings.
     pub(crate) http: Http,
 }
 
-/// Bounds of a job; 0: none.
+/// Limits of a scrape job. 0 means unlimited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ScrapeLimits {
-    /// Bytes of a page.
+    /// Bytes per response body.
     pub body: u64,
-    /// Samples of a page.
+    /// Samples per scrape.
     pub samples: usize,
-    /// Labels of a series.
+    /// Labels per series.
     pub labels: usize,
-    /// Bytes of a label's name.
+    /// Bytes per label name.
     pub label_name: usize,
-    /// Bytes of a label's value.
+    /// Bytes per label value.
     pub label_value: usize,
-    /// Targets of the job.
+    /// Targets per job.
     pub targets: usize,
-    /// Buckets of a native histogram; it is made coarser to have no more.
+    /// Buckets per native histogram. The resolution is reduced to fit.
     pub buckets: usize,
-    /// Schema of the finest native histograms; finer ones are made coarser.
+    /// Highest native histogram schema. Higher resolutions are reduced.
     pub finest: Option<i32>,
 }
 
-/// Where targets come from.
+/// A service discovery source.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Discovery {
-    /// The configuration itself.
+    /// Targets listed in the configuration.
     Static(Vec<Group>),
-    /// Files, YAML or JSON, read again when they change.
+    /// YAML or JSON files, polled for changes.
     File {
-        /// Names, with `*` and `?` in the last part.
+        /// Glob patterns, with `*` and `?` in the last path component.
         patterns: Vec<String>,
-        /// They are looked at this often.
+        /// Poll interval.
         every: Duration,
     },
-    /// An address that answers with a JSON list of groups.
+    /// An HTTP endpoint that returns a JSON list of target groups.
     Http {
-        /// The address.
+        /// Endpoint URL.
         url: String,
-        /// It is asked this often.
+        /// Refresh interval.
         every: Duration,
-        /// How.
+        /// HTTP client settings.
         #[allow(private_interfaces)]
         http: Box<Http>,
     },
-    /// Names of the domain name system.
+    /// DNS lookups.
     Dns {
-        /// The names.
+        /// Names to resolve.
         names: Vec<String>,
-        /// What kind of record.
+        /// Record type.
         kind: Record,
-        /// The port of targets; none for SRV records, which say it.
+        /// Target port. 0 for SRV records, which carry their own.
         port: u16,
-        /// They are asked for this often.
+        /// Refresh interval.
         every: Duration,
     },
-    /// Services of the cluster's own registry.
+    /// The cluster's service registry.
     Registry {
-        /// Names of services.
+        /// Service names.
         services: Vec<String>,
-        /// It is read this often.
+        /// Refresh interval.
         every: Duration,
     },
 }
 
-/// Kinds of records that name targets.
+/// DNS record types used for discovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Record {
-    /// Addresses of version 4.
+    /// IPv4 addresses.
     A,
-    /// Of version 6.
+    /// IPv6 addresses.
     Aaaa,
     /// Mail exchangers.
     Mx,
@@ -175,89 +177,89 @@ pub enum Record {
     Srv,
 }
 
-/// Targets with labels in common.
+/// A group of targets that share labels.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Group {
-    /// Addresses, HOST:PORT.
+    /// Addresses as `HOST:PORT`.
     pub targets: Vec<String>,
-    /// Labels of all of them.
+    /// Labels applied to every target.
     pub labels: Vec<(String, String)>,
 }
 
-/// Alertmanagers that are reached the same way.
+/// A set of Alertmanagers that share client settings.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Alertmanagers {
-    /// Where they are named.
+    /// Service discovery sources.
     pub discovery: Vec<Discovery>,
     /// `http` or `https`.
     pub scheme: String,
-    /// In front of their API's path.
+    /// Prefix of the API path.
     pub path_prefix: String,
-    /// How long a request may take.
+    /// Request timeout.
     pub timeout: Duration,
-    /// For their addresses.
+    /// Relabelling rules for the discovered addresses.
     pub relabel: Vec<Rule>,
-    /// How requests are made.
+    /// HTTP client settings.
     pub(crate) http: Http,
 }
 
-/// Another system that samples are sent on to.
+/// A remote-write receiver.
 #[derive(Clone, PartialEq)]
 pub struct RemoteWrite {
-    /// Its name in metrics and logs.
+    /// Name used in metrics and logs.
     pub name: String,
-    /// Where.
+    /// Endpoint URL.
     pub url: String,
-    /// How long a request may take.
+    /// Request timeout.
     pub timeout: Duration,
-    /// Further headers.
+    /// Extra request headers.
     pub headers: Vec<(String, String)>,
-    /// For samples.
+    /// Relabelling rules for samples.
     pub relabel: Vec<Rule>,
-    /// By version 2.0.
+    /// Whether to use remote-write 2.0.
     pub version2: bool,
-    /// It gets native histograms.
+    /// Whether to send native histograms.
     pub histograms: bool,
-    /// It gets exemplars.
+    /// Whether to send exemplars.
     pub exemplars: bool,
-    /// How what waits is sent.
+    /// Queue settings.
     pub queue: Queue,
-    /// How requests are made.
+    /// HTTP client settings.
     pub(crate) http: Http,
 }
 
-/// Its address and headers may hold secrets.
+/// Prints only the name, because the URL and headers may contain secrets.
 impl std::fmt::Debug for RemoteWrite {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("RemoteWrite").field(&self.name).finish()
     }
 }
 
-/// How what waits for a receiver is sent.
+/// Batching and retry settings of a remote-write queue.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Queue {
-    /// Samples of a request, at most.
+    /// Maximum samples per request.
     pub samples_max: usize,
-    /// Requests at a time: so many at least, if there is enough for them, and at most.
+    /// Minimum and maximum number of concurrent requests. The minimum applies only if there are
+    /// enough samples.
     pub shards: (usize, usize),
-    /// What waits is sent after so long.
+    /// Maximum wait before a partial batch is sent.
     pub deadline: Duration,
-    /// Pauses between tries: the first, and the longest.
+    /// Initial and maximum retry backoff.
     pub backoff: (Duration, Duration),
-    /// "Too many requests" is tried again.
+    /// Whether to retry on HTTP 429.
     pub retry_429: bool,
-    /// Older samples are not sent; zero: all are.
+    /// Maximum age of samples to send. Zero means unlimited.
     pub age_max: Duration,
 }
 
 impl Job {
-    /// What makes the requests of this job.
+    /// Creates the HTTP client for this job.
     pub fn client(&self) -> Result<crate::Client, String> {
         crate::Client::new(&self.http)
     }
 
-    /// The same, with a token from a file and with these certificates: this side's, the key to
-    /// it, and the authority of the others'.
+    /// Sets the bearer token file and the client certificate, key and CA files.
     pub fn secured(mut self, token: &Path, [cert, key, authority]: [&Path; 3]) -> Job {
         let text = |path: &Path| path.display().to_string();
         self.http.bearer_token_file = text(token);
@@ -266,13 +268,13 @@ impl Job {
         self
     }
 
-    /// The same, and whoever answers is taken for the one that was asked.
+    /// Disables verification of the server's certificate.
     pub fn unproven(mut self) -> Job {
         self.http.tls_config.insecure_skip_verify = true;
         self
     }
 
-    /// A job with Prometheus's defaults, and no target.
+    /// Creates a job with Prometheus's defaults and no targets.
     pub fn new(name: &str, every: Duration) -> Job {
         Job {
             name: name.to_owned(),
@@ -298,13 +300,13 @@ impl Job {
     }
 }
 
-/// Where the file names in a file begin.
+/// Returns the directory against which relative paths in the file are resolved.
 fn folder(path: &Path) -> &Path {
     path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 impl Config {
-    /// Reads a file.
+    /// Loads and validates a configuration file.
     pub fn load(path: &Path) -> Result<Config, String> {
         let text =
             crate::files::read(path).map_err(|e| format!("reading {}: {e}", path.display()))?;
@@ -312,12 +314,11 @@ impl Config {
         config.map_err(|e| format!("{}: {e}", path.display()))
     }
 
-    /// What is in effect, as YAML, without anything secret.
+    /// Renders the effective configuration as YAML, without secrets.
     pub(crate) fn shown(&self) -> String {
         let every = |d: Duration| duration_text(d.as_millis() as i64);
         let mut out = String::from("global:\n");
-        // Without a file there are no rules but the shipped ones, which have intervals of
-        // their own.
+        // Without a file only the built-in rules exist, and they set their own intervals.
         if !self.evaluation_every.is_zero() {
             let _ = writeln!(out, "  evaluation_interval: {}", every(self.evaluation_every));
         }
@@ -352,7 +353,7 @@ impl Config {
             out += "remote_write:\n";
         }
         for one in &self.remote_write {
-            // Whoever puts a password into an address does not mean to show it.
+            // Rebuild the URL so that embedded credentials are not shown.
             let url: http::Uri = one.url.parse().unwrap_or_default();
             let scheme = url.scheme_str().unwrap_or("http");
             let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
@@ -363,7 +364,7 @@ impl Config {
         out
     }
 
-    /// Reads a text; relative file names in it are by `base`.
+    /// Parses a configuration, resolving relative paths against `base`.
     pub fn parse(text: &str, base: &Path) -> Result<Config, String> {
         check::config(text, base)
     }

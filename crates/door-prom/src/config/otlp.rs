@@ -1,40 +1,40 @@
-//! How series are named that come by OTLP.
+//! Settings for naming series ingested through OTLP.
 
 use super::check::Checked;
 use synod_prom_yaml as yaml;
 
-/// The section `otlp`.
+/// The `otlp` section.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Otlp {
-    /// Attributes of resources that are labels of all their series.
+    /// Resource attributes promoted to labels on all series of the resource.
     pub promoted: Promoted,
-    /// `target_info` also has the attributes that `job` and `instance` are made of.
+    /// Whether `target_info` keeps the attributes from which `job` and `instance` are derived.
     pub keep_identifying: bool,
-    /// What a scope says of itself is in labels that begin with `otel_scope_`.
+    /// Whether scope metadata becomes `otel_scope_` labels.
     pub scopes: bool,
-    /// How names are written.
+    /// Name translation strategy.
     pub naming: Naming,
 }
 
-/// Which attributes of resources are labels of their series.
+/// The set of resource attributes promoted to labels.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Promoted {
-    /// These.
+    /// Only the listed attributes.
     These(Vec<String>),
-    /// All but these.
+    /// All except the listed attributes.
     AllBut(Vec<String>),
 }
 
-/// How names of OpenTelemetry become names of Prometheus.
+/// Rules for translating OpenTelemetry names to Prometheus names.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Naming {
-    /// What the classic alphabet lacks becomes an underscore.
+    /// Whether characters outside the legacy character set become underscores.
     pub escaped: bool,
-    /// Metrics get their unit, and what their kind wants, at the end.
+    /// Whether metric names get unit and type suffixes.
     pub suffixes: bool,
-    /// A label that would begin with one underscore begins with `key_`.
+    /// Whether a label that starts with a single underscore is prefixed with `key`.
     pub keyed: bool,
-    /// Several underscores in a label stay several.
+    /// Whether consecutive underscores in a label name are preserved.
     pub runs: bool,
 }
 
@@ -51,7 +51,7 @@ impl Default for Naming {
 }
 
 impl Promoted {
-    /// Whether an attribute is a label.
+    /// Returns whether `attribute` is promoted.
     pub fn has(&self, attribute: &str) -> bool {
         let is = |name: &String| name == attribute;
         match self {

@@ -1,5 +1,5 @@
-//! Where in a file a mistake stands. Who finds one names the field that it is about, and the value in
-//! quotes; the text is looked through again for them only then.
+//! Locates a configuration error in the YAML source. Error messages name the field and quote the
+//! value, and the source is parsed again to find them only after an error occurs.
 
 use super::check::joined;
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
@@ -7,14 +7,14 @@ use serde_saphyr::Spanned;
 use std::fmt;
 use std::path::Path;
 
-/// What a text holds, each part with its place.
+/// A YAML node whose children carry source positions.
 enum Part {
     Fields(Vec<(Spanned<Part>, Spanned<Part>)>),
     List(Vec<Spanned<Part>>),
     Value(String),
 }
 
-/// A line and a column, from 1.
+/// A 1-based line and column.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Place(pub u64, pub u64);
 
@@ -28,8 +28,8 @@ fn place<T>(of: &Spanned<T>) -> Place {
     Place(of.referenced.line(), of.referenced.column())
 }
 
-/// Where the field, and if it can be told the value, stands that an error in a section is about. A
-/// section is named as `scrape_configs[0]`; the whole file is "".
+/// Returns the position of the field, or if possible the value, that the error `why` refers to.
+/// `section` is a path such as `scrape_configs[0]`, or empty for the whole file.
 pub(super) fn find(text: &str, base: &Path, section: &str, why: &str) -> Option<Place> {
     let options = serde_saphyr::options! { with_snippet: false };
     let all: Spanned<Part> =
@@ -52,13 +52,14 @@ pub(super) fn find(text: &str, base: &Path, section: &str, why: &str) -> Option<
     part.value_where(&named).or(at)
 }
 
-/// The names in a text, and the numbers in brackets.
+/// Splits `text` into identifiers and list indices.
 fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(|word| !word.is_empty())
 }
 
 impl Part {
-    /// A field, or an item of a list by its number. In a list a name is that of a field of an item.
+    /// Returns a field by name or a list item by index. On a list, a name selects that field of the
+    /// first item that has it.
     fn below(&self, name: &str) -> Option<(Place, &Spanned<Part>)> {
         match self {
             Part::Value(_) => None,
@@ -80,7 +81,7 @@ trait Values {
 }
 
 impl Values for Spanned<Part> {
-    /// The first value of which this holds, or name of a field.
+    /// Returns the position of the first key or value that satisfies `is`.
     fn value_where(&self, is: &dyn Fn(&str) -> bool) -> Option<Place> {
         match &self.value {
             Part::Value(value) => is(value).then(|| place(self)),

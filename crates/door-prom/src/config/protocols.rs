@@ -1,12 +1,11 @@
-//! In which forms a job asks for pages, best first.
+//! Scrape protocol negotiation: builds a job's `Accept` header in order of preference.
 
 use super::check::Checked;
 use synod_prom_yaml::{Global, Scrape};
 
-/// The form that alone has native histograms.
+/// The only protocol that carries native histograms.
 const PROTOBUF: &str = "PrometheusProto";
-/// All forms by their names in the file, as the header `Accept` has them, and whether they may have
-/// names beyond the classic alphabet.
+/// Each protocol's configuration name, its media type, and whether it supports UTF-8 names.
 const FORMS: [(&str, &str, bool); 5] = [
     (
         PROTOBUF,
@@ -18,17 +17,17 @@ const FORMS: [(&str, &str, bool); 5] = [
     ("PrometheusText1.0.0", "text/plain;version=1.0.0", true),
     ("PrometheusText0.0.4", "text/plain;version=0.0.4", false),
 ];
-/// How targets may be asked to write names that the classic alphabet lacks.
+/// Escaping schemes for names outside the legacy character set.
 const ESCAPING: [&str; 4] = [ALL, UNDERSCORES, "dots", "values"];
 const ALL: &str = "allow-utf-8";
 const UNDERSCORES: &str = "underscores";
 
-/// The header `Accept` of a job that says nothing of it.
+/// Returns the default `Accept` header.
 pub(super) fn usual() -> String {
     accept(FORMS[1..].iter().map(|(name, ..)| *name), ALL)
 }
 
-/// The header `Accept` of a job, and whether protobuf is among its forms.
+/// Returns a job's `Accept` header and whether it includes protobuf.
 pub(super) fn of_job(scrape: &Scrape, global: &Global) -> Checked<(String, bool)> {
     check(scrape.scrape_protocols.as_deref(), "scrape_protocols")?;
     let listed = scrape.scrape_protocols.as_ref().or(global.scrape_protocols.as_ref());
@@ -45,7 +44,7 @@ pub(super) fn of_job(scrape: &Scrape, global: &Global) -> Checked<(String, bool)
     Ok((accept(names.into_iter(), escaping(scrape, global)?), protobuf))
 }
 
-/// Each form is known, and there once.
+/// Rejects an empty list, unknown protocols and duplicates.
 pub(super) fn check(listed: Option<&[String]>, place: &str) -> Checked<()> {
     let Some(listed) = listed else { return Ok(()) };
     if listed.is_empty() {
@@ -73,8 +72,8 @@ fn accept<'a>(names: impl Iterator<Item = &'a str>, escaping: &str) -> String {
     out + &format!("*/*;q=0.{weight}")
 }
 
-/// How targets are to write names beyond the classic alphabet. A scheme that allows none wants
-/// underscores, unless something else is said.
+/// Returns the escaping scheme to request from targets. The `legacy` validation scheme defaults to
+/// underscores.
 fn escaping<'a>(scrape: &'a Scrape, global: &'a Global) -> Checked<&'a str> {
     let classic = |scheme: &str, place: &str| match scheme {
         "" | "utf8" => Ok(false),

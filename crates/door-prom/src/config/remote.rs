@@ -1,4 +1,4 @@
-//! Receivers of remote-write.
+//! Validation of `remote_write` sections.
 
 use super::check::{Checked, Notes, rules, time, url};
 use super::requests::{demanding, http};
@@ -7,9 +7,9 @@ use std::path::Path;
 use std::time::Duration;
 use synod_prom_yaml::{self as yaml, Section};
 
-/// Samples of a request, unless the file says.
+/// Default `max_samples_per_send`.
 const SEND_SAMPLES: usize = 2_000;
-/// Requests at a time, at most, unless the file says.
+/// Default `max_shards`, the number of concurrent requests.
 const SHARDS_MAX: usize = 50;
 
 pub(super) fn remote(
@@ -39,7 +39,7 @@ pub(super) fn remote(
         headers: one.headers.clone().into_iter().collect(),
         relabel: rules(&one.write_relabel_configs, "write_relabel_configs")?,
         version2,
-        // By version 2.0 they are always sent.
+        // Remote-write 2.0 always sends native histograms.
         histograms: one.send_native_histograms || version2,
         exemplars: one.send_exemplars,
         queue,
@@ -74,7 +74,7 @@ fn queue(said: &yaml::Queue) -> Checked<Queue> {
     })
 }
 
-/// Headers that are what they are, or that other fields say.
+/// Rejects headers that are fixed or that other settings control.
 fn reserved(headers: &yaml::Map<String>) -> Checked<()> {
     const FIXED: [&str; 12] = [
         "host",

@@ -1,10 +1,10 @@
-//! How requests are made: the fields of the HTTP client in any section.
+//! Validation of the HTTP client settings that several sections share.
 
 use super::check::{Checked, Notes, joined};
 use std::path::Path;
 use synod_prom_yaml::{Demanded, Http, OAuth2, Proxy, Section, Tls};
 
-/// Files are named by the configuration's folder, and only one way to authorise is meant.
+/// Resolves file paths against `base` and checks that at most one authentication method is set.
 pub(super) fn http(mut http: Http, base: &Path, notes: &mut Notes<'_>) -> Checked<Http> {
     notes.add(http.tls_config.ignored());
     let ways = [
@@ -45,7 +45,8 @@ pub(super) fn http(mut http: Http, base: &Path, notes: &mut Notes<'_>) -> Checke
     Ok(http)
 }
 
-/// The same with further ways to authorise, which are not built.
+/// Records which of the unimplemented authentication methods in `ways` is requested, and rejects
+/// combinations with other methods.
 pub(super) fn demanding(mut http: Http, ways: &[(&'static str, Demanded)]) -> Checked<Http> {
     let others = http.basic_auth.is_some() || http.authorization.is_some() || http.oauth2.is_some();
     let mut wanted = ways.iter().filter(|(_, demanded)| demanded.0).map(|(name, _)| *name);
@@ -58,7 +59,8 @@ pub(super) fn demanding(mut http: Http, ways: &[(&'static str, Demanded)]) -> Ch
     Ok(http)
 }
 
-/// What is written in place, or in a file, which is named by the folder.
+/// Checks that a setting is not given both inline and as a file, and resolves the file against
+/// `base`.
 fn one_of(value: &str, file: &mut String, name: &str, base: &Path) -> Checked<()> {
     if file.is_empty() {
         return Ok(());

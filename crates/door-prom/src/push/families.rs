@@ -1,5 +1,5 @@
-//! Families of metrics, and Prometheus's own protobuf form of them
-//! (`io.prometheus.client.MetricFamily`), which some pushers use.
+//! Metric families and their protobuf encoding (`io.prometheus.client.MetricFamily`), which some
+//! push clients use.
 
 use super::histogram::{WrittenHistogram, WrittenSpan};
 use crate::json::value_text;
@@ -8,7 +8,7 @@ use prost::Message;
 use std::collections::BTreeMap;
 use synod_promql::{Labels, NAME};
 
-/// Metrics of one name.
+/// The samples and metadata of one metric name.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Family {
     pub kind: String,
@@ -16,8 +16,7 @@ pub(crate) struct Family {
     pub samples: Vec<(Labels, f64)>,
 }
 
-/// The family that a series of this name belongs to; `kind` gives what a name was said to
-/// be.
+/// Returns the family that the series `name` belongs to. `kind` looks up a family's declared type.
 pub(crate) fn family_of<'a>(name: &str, kind: impl Fn(&str) -> Option<&'a str>) -> String {
     for suffix in ["_bucket", "_sum", "_count", "_total", "_created", "_info"] {
         if let Some(base) = name.strip_suffix(suffix) {
@@ -132,7 +131,7 @@ pub(crate) struct Histogram {
 }
 
 impl Histogram {
-    /// Its native part, if it has one.
+    /// Returns the native histogram in this message, if any.
     pub fn native(&self, gauge: bool) -> Option<WrittenHistogram> {
         let float = self.count_float > 0.0 || self.zero_count_float > 0.0;
         let written = WrittenHistogram {
@@ -164,7 +163,7 @@ pub(crate) struct Bucket {
     bound: f64,
 }
 
-/// Families one after the other, each behind its length; and whether samples have timestamps.
+/// Decodes length-delimited families. Also returns whether any sample has a timestamp.
 pub(crate) fn decode(mut body: &[u8]) -> Result<(BTreeMap<String, Family>, bool), String> {
     let (mut all, mut timed) = (BTreeMap::<String, Family>::new(), false);
     while !body.is_empty() {

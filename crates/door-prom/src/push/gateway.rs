@@ -1,6 +1,6 @@
-//! The Pushgateway's API: batch jobs push groups of metrics, which stay until they are
-//! deleted. A group is kept on disk before its push is answered, and its samples are
-//! appended to the series again and again, as if somebody scraped a gateway.
+//! The Pushgateway API: batch jobs push groups of metrics, which remain until deleted. A group is
+//! persisted before its push is acknowledged, and its samples are appended periodically, as if a
+//! gateway were being scraped.
 
 mod list;
 
@@ -25,26 +25,25 @@ use std::time::{Duration, Instant};
 use synod_promql::{Labels, NAME, STALE};
 
 const TEXT: &str = "text/plain; charset=utf-8";
-/// Groups, at most.
 const GROUPS_MAX: usize = 10_000;
-/// How long others may take to hear of a change.
+/// Timeout for notifying other nodes of a change.
 const TOLD_WITHIN: Duration = Duration::from_secs(2);
-/// Samples of all groups, at most.
+/// Maximum number of samples across all groups.
 const SAMPLES_MAX: usize = 200_000;
-/// How often what was pushed is appended again.
+/// Interval at which pushed samples are appended again.
 const AGAIN_EVERY: Duration = Duration::from_secs(15);
-/// First word of the file; a number for its version.
+/// File header, ending in the format version.
 const MAGIC: &str = "synod-pushed-1";
 
-/// What names a group: the labels of its address. One without a value is none of a series, and
-/// makes another group nevertheless.
+/// Grouping key: the labels in the URL path. A label with an empty value is omitted from the series
+/// but still identifies a distinct group.
 type Key = BTreeMap<String, String>;
 
-/// What was pushed and not deleted.
+/// The pushed groups on this node.
 #[derive(Default)]
 pub(crate) struct Gateway {
     groups: Mutex<Groups>,
-    /// Which generation of the groups is on disk.
+    /// The generation of `groups` that is on disk.
     saved: Mutex<u64>,
 }
 
@@ -54,16 +53,16 @@ struct Groups {
     generation: u64,
 }
 
-/// The metrics of a job, or of what else is in its address.
+/// The metrics pushed under one grouping key.
 #[derive(Clone, Default)]
 struct Group {
     families: BTreeMap<String, Family>,
-    /// When it was pushed last, and when a push failed last; unix time, s.
+    /// Times of the last successful and last failed push, in Unix seconds.
     pushed: f64,
     failed: f64,
 }
 
-/// A group as the file has it.
+/// The on-disk form of a group.
 #[derive(Serialize, Deserialize)]
 struct Stored {
     labels: Key,
@@ -76,17 +75,17 @@ struct Stored {
 struct StoredFamily {
     kind: String,
     help: String,
-    /// Labels, and the value's bits.
+    /// Labels and the value's bit pattern.
     samples: Vec<(BTreeMap<String, String>, u64)>,
 }
 
 type Told = (StatusCode, String);
 
-/// Why a push is refused.
+/// A rejected push.
 struct Refusal {
     status: StatusCode,
     why: String,
-    /// It can be read, and does not fit: its group shows when that was.
+    /// Whether to record the failure time on the group: the push parsed but was not acceptable.
     noted: bool,
 }
 
@@ -104,7 +103,7 @@ fn held<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
     lock.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Answers a request to `/metrics/job…`.
+/// Handles a request to `/metrics/job…`.
 pub(crate) fn answer(monitor: &Monitor, request: &Request<Bytes>) -> Response<Bytes> {
     match act(monitor, request) {
         Ok(status) => plain(status, TEXT, String::new()),
@@ -135,14 +134,14 @@ fn act(monitor: &Monitor, request: &Request<Bytes>) -> Result<StatusCode, Told> 
             (Vec::new(), (!whole).then_some(names), StatusCode::OK)
         }
         Method::DELETE => match form.get("families") {
-            // Another node took a push of these.
+            // Another node accepted a newer push of these families.
             Some(names) => {
                 let names: Vec<&str> = names.split(',').collect();
                 (gateway.forget(&key, &names), None, StatusCode::ACCEPTED)
             }
             None => (gateway.delete(&key), None, StatusCode::ACCEPTED),
         },
-        // The API's routes have no other.
+        // Unreachable: the router allows no other method.
         _ => return Err((StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed".into())),
     };
     if !ended.is_empty() {
@@ -155,7 +154,7 @@ fn act(monitor: &Monitor, request: &Request<Bytes>) -> Result<StatusCode, Told> 
     Ok(status)
 }
 
-/// Takes a push, whole or not at all; gives the names of its families.
+/// Applies a push atomically and returns the names of its families.
 fn put(
     monitor: &Monitor,
     request: &Request<Bytes>,
@@ -165,7 +164,7 @@ fn put(
 ) -> Result<Vec<String>, Refusal> {
     let new = read(request, key)?;
     let (names, mut given) = (new.keys().cloned().collect(), Vec::new());
-    // Whoever pushes hears of a limit.
+    // Create the series first, so that the client is informed if a limit is hit.
     let mut all = new.values().flat_map(|family| &family.samples);
     let room = all.try_for_each(|(labels, _)| match monitor.series(labels) {
         Ok(id) => {
@@ -186,8 +185,8 @@ fn put(
     pushed
 }
 
-/// A group is what was pushed last, to whichever node: the others forget what they have
-/// of it, or its families of these names. A node that does not hear of it is logged.
+/// Asks the other nodes to delete their copy of the group, or only the given families, because the
+/// latest push wins on whichever node it arrives. Unreachable nodes are logged.
 fn tell_others(monitor: &Monitor, path: &str, families: Option<&[String]>) {
     let fan = Fan::new(monitor, false, &Asker::default(), Instant::now() + TOLD_WITHIN);
     let mut query = form_urlencoded::Serializer::new(String::from("nodes=local"));
@@ -211,13 +210,14 @@ fn internal(why: String) -> Told {
     (StatusCode::INTERNAL_SERVER_ERROR, why)
 }
 
-/// Reads a push, and takes nothing of it: how many families it has, or what is wrong.
+/// Validates a push without storing it, and returns its number of families.
 pub fn read_pushed(request: &Request<Bytes>) -> Result<usize, String> {
     let key = group_of(request.uri().path())?;
     read(request, &key).map(|families| families.len()).map_err(|refusal| refusal.why)
 }
 
-/// The labels in an address `/metrics/job/J{/L/V}`, each as it is or with `@base64`.
+/// Parses the grouping key from `/metrics/job/J{/L/V}`. A label name ending in `@base64` has an
+/// encoded value.
 fn group_of(path: &str) -> Result<Key, String> {
     let mut parts = path.strip_prefix("/metrics/").unwrap_or_default().split('/');
     let mut labels = Key::new();
@@ -229,7 +229,7 @@ fn group_of(path: &str) -> Result<Key, String> {
         let name = decoded(name)?;
         let value = match parts.next() {
             Some(value) => value,
-            // A slash at the end is none too many.
+            // Allow a trailing slash.
             None if name.is_empty() && !labels.is_empty() => break,
             None => return Err(format!("label {name:?} in the address has no value")),
         };
@@ -252,14 +252,14 @@ fn group_of(path: &str) -> Result<Key, String> {
 
 fn base64(text: &str) -> Result<String, String> {
     use base64::Engine;
-    // An empty value is written as a padding alone.
+    // An empty value is encoded as padding only.
     let text = text.trim_end_matches('=');
     let bytes = base64::engine::general_purpose::URL_SAFE_NO_PAD.decode(text);
     let bytes = bytes.map_err(|e| format!("base64 {text:?}: {e}"))?;
     String::from_utf8(bytes).map_err(|_| format!("base64 {text:?} is not UTF-8"))
 }
 
-/// The families of a push, with the group's labels in each series.
+/// Parses the families of a push and adds the grouping labels to each series.
 fn read(request: &Request<Bytes>, key: &Key) -> Result<BTreeMap<String, Family>, Refusal> {
     let kind = request.headers().get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok());
     let kind = kind.unwrap_or_default();
@@ -271,7 +271,7 @@ fn read(request: &Request<Bytes>, key: &Key) -> Result<BTreeMap<String, Family>,
         families::decode(&body)
     } else {
         check_text(&body, b"\n").map_err(refuse)?;
-        // Files are pushed as editors and shells saved them.
+        // Pushed files may be in any encoding that editors and shells produce.
         let text = synod_base::text_of(&body).map_err(Refusal::unreadable)?;
         of_text(&text, kind.starts_with("application/openmetrics-text"))
     };
@@ -293,7 +293,7 @@ fn read(request: &Request<Bytes>, key: &Key) -> Result<BTreeMap<String, Family>,
     Ok(families)
 }
 
-/// The families of a page, and whether samples have timestamps.
+/// Parses the text format into families. Also returns whether any sample has a timestamp.
 fn of_text(text: &str, openmetrics: bool) -> Result<(BTreeMap<String, Family>, bool), String> {
     let (mut lines, mut families) = (Vec::new(), BTreeMap::<String, Family>::new());
     let mut timed = false;
@@ -321,7 +321,7 @@ fn of_text(text: &str, openmetrics: bool) -> Result<(BTreeMap<String, Family>, b
 }
 
 impl Gateway {
-    /// Takes a push; gives the series that are no more.
+    /// Stores a push and returns the series that it removed.
     fn push(
         &self,
         key: &Key,
@@ -367,7 +367,7 @@ impl Gateway {
         Ok(ended)
     }
 
-    /// A push did not fit; it may have been the group's first.
+    /// Records a failed push, creating the group if necessary.
     fn note_failure(&self, key: &Key, now: i64) {
         let mut groups = held(&self.groups);
         if groups.all.len() < GROUPS_MAX || groups.all.contains_key(key) {
@@ -376,7 +376,7 @@ impl Gateway {
         }
     }
 
-    /// Drops families of a group, and when it was pushed here; gives what ended.
+    /// Removes the named families and the push times from a group. Returns the series that ended.
     fn forget(&self, key: &Key, names: &[&str]) -> Vec<Labels> {
         let mut groups = held(&self.groups);
         let Some(group) = groups.all.get_mut(key) else { return Vec::new() };
@@ -401,7 +401,7 @@ impl Gateway {
         gone.samples(key).into_iter().map(|(labels, _)| labels).collect()
     }
 
-    /// Puts on disk what is newer than it; one write for all who wait.
+    /// Persists the groups if they have changed. Concurrent callers share one write.
     fn save(&self, file: PathBuf) -> Result<(), String> {
         let wanted = held(&self.groups).generation;
         let mut saved = held(&self.saved);
@@ -417,7 +417,7 @@ impl Gateway {
         Ok(())
     }
 
-    /// Brings back what the file holds. A file that cannot be read is set aside.
+    /// Loads the groups from `file`. A corrupt file is moved aside.
     pub fn load(&self, file: &Path) {
         let text = match std::fs::read_to_string(file) {
             Ok(text) => text,
@@ -465,7 +465,7 @@ fn of_pairs(pairs: BTreeMap<String, String>) -> Labels {
 }
 
 impl Groups {
-    /// A line with a checksum, then JSON.
+    /// Serialises the groups as a header line with a checksum, followed by JSON.
     fn to_text(&self) -> String {
         let stored = |(labels, group): (&Key, &Group)| Stored {
             labels: labels.clone(),
@@ -509,7 +509,7 @@ fn of_stored(family: StoredFamily) -> Family {
 }
 
 impl Group {
-    /// All its samples, and when it was pushed.
+    /// Returns the group's samples, including the push time metrics.
     fn samples(&self, key: &Key) -> Vec<(Labels, f64)> {
         let mut all: Vec<(Labels, f64)> =
             self.families.values().flat_map(|f| f.samples.iter().cloned()).collect();
@@ -517,8 +517,8 @@ impl Group {
         all
     }
 
-    /// When it was pushed last, and when a push failed last. Not if another node has taken a
-    /// later push: its times count.
+    /// Returns the metrics for the last push time and last failure time. They are omitted once
+    /// another node has accepted a later push, because that node reports them.
     fn times(&self, key: &Key) -> Vec<(Labels, f64)> {
         let labels = of_pairs(key.clone());
         let of = |name: &str, value: f64| (labels.with(NAME, name), value);
@@ -529,7 +529,7 @@ impl Group {
     }
 }
 
-/// Appends a group's samples, and the ends of series that are no more.
+/// Appends a group's samples, and staleness markers for the series in `ended`.
 fn append(monitor: &Monitor, key: &Key, ended: &[Labels], now: i64) {
     let group = held(&monitor.gateway().groups).all.get(key).cloned();
     let mut samples = group.map(|g| g.samples(key)).unwrap_or_default();
@@ -549,12 +549,12 @@ fn append(monitor: &Monitor, key: &Key, ended: &[Labels], now: i64) {
             }
         }
     }
-    // The log tells of those that are refused.
+    // `append` logs any rejected samples.
     monitor.append(now, &known);
     monitor.release(&known.iter().map(|(id, _)| *id).collect::<Vec<_>>());
 }
 
-/// Appends what was pushed again and again.
+/// Periodically appends the samples of all groups.
 pub(crate) async fn keep(monitor: Monitor) {
     let mut ticker = tokio::time::interval(AGAIN_EVERY);
     loop {
@@ -563,7 +563,8 @@ pub(crate) async fn keep(monitor: Monitor) {
             continue;
         }
         let keys: Vec<Key> = held(&monitor.gateway().groups).all.keys().cloned().collect();
-        // One time for all: of groups that have the same series the first counts.
+        // Use one timestamp for all groups, so the first group wins if several have the same
+        // series.
         let now = now_ms();
         for key in keys {
             append(&monitor, &key, &[], now);

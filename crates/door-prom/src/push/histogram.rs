@@ -1,56 +1,56 @@
-//! Native histograms as remote-write and remote-read have them.
+//! Wire format of native histograms in remote-write and remote-read.
 
 use prost::Message;
 use std::sync::Arc;
 use synod_promql::{Histogram, HistogramSample, NoHistogram, ResetHint, Span};
 
-/// `prometheus.Histogram`, and that of remote-write 2.0. Either the whole numbers are there,
-/// of buckets as differences, or the others.
+/// `prometheus.Histogram` and its remote-write 2.0 equivalent. Either the integer fields (with
+/// delta-encoded buckets) or the float fields are set.
 #[derive(Clone, Message)]
 pub struct WrittenHistogram {
-    /// Observations.
+    /// Observation count of an integer histogram.
     #[prost(uint64, optional, tag = "1")]
     pub count_int: Option<u64>,
-    /// Observations.
+    /// Observation count of a float histogram.
     #[prost(double, optional, tag = "2")]
     pub count_float: Option<f64>,
-    /// Their sum.
+    /// Sum of the observations.
     #[prost(double, tag = "3")]
     pub sum: f64,
-    /// How fine the buckets are.
+    /// Bucket resolution.
     #[prost(sint32, tag = "4")]
     pub schema: i32,
-    /// Where the zero bucket ends.
+    /// Upper bound of the zero bucket.
     #[prost(double, tag = "5")]
     pub zero_threshold: f64,
-    /// Observations in the zero bucket.
+    /// Zero bucket count of an integer histogram.
     #[prost(uint64, optional, tag = "6")]
     pub zero_count_int: Option<u64>,
-    /// Observations in the zero bucket.
+    /// Zero bucket count of a float histogram.
     #[prost(double, optional, tag = "7")]
     pub zero_count_float: Option<f64>,
-    /// Which negative buckets there are.
+    /// Layout of the negative buckets.
     #[prost(message, repeated, tag = "8")]
     pub negative_spans: Vec<WrittenSpan>,
-    /// How many more observations than in the one before.
+    /// Negative bucket counts, each as a delta from the previous bucket.
     #[prost(sint64, repeated, tag = "9")]
     pub negative_deltas: Vec<i64>,
-    /// How many observations.
+    /// Absolute negative bucket counts.
     #[prost(double, repeated, tag = "10")]
     pub negative_counts: Vec<f64>,
-    /// Which positive buckets there are.
+    /// Layout of the positive buckets.
     #[prost(message, repeated, tag = "11")]
     pub positive_spans: Vec<WrittenSpan>,
-    /// How many more observations than in the one before.
+    /// Positive bucket counts, each as a delta from the previous bucket.
     #[prost(sint64, repeated, tag = "12")]
     pub positive_deltas: Vec<i64>,
-    /// How many observations.
+    /// Absolute positive bucket counts.
     #[prost(double, repeated, tag = "13")]
     pub positive_counts: Vec<f64>,
-    /// 0: nothing is known of a reset, 1: there was one, 2: there was none, 3: no counter.
+    /// Counter reset hint: 0 unknown, 1 reset, 2 no reset, 3 gauge.
     #[prost(int32, tag = "14")]
     pub reset_hint: i32,
-    /// When, ms.
+    /// Timestamp in milliseconds.
     #[prost(int64, tag = "15")]
     pub timestamp: i64,
     /// Bounds of custom buckets.
@@ -61,15 +61,15 @@ pub struct WrittenHistogram {
 /// `prometheus.BucketSpan`.
 #[derive(Clone, Message)]
 pub struct WrittenSpan {
-    /// How many buckets are left out before it.
+    /// Number of buckets skipped before the span.
     #[prost(sint32, tag = "1")]
     pub offset: i32,
-    /// How many buckets it has.
+    /// Number of buckets in the span.
     #[prost(uint32, tag = "2")]
     pub length: u32,
 }
 
-/// Counts of buckets that spans name.
+/// Expands spans into pairs of bucket index and count.
 fn buckets(
     spans: &[WrittenSpan],
     deltas: &[i64],
@@ -94,7 +94,7 @@ fn buckets(
     Ok(indices.into_iter().zip(counts).collect())
 }
 
-/// A histogram that somebody sent, if it is sound.
+/// Decodes and validates a received histogram.
 pub(crate) fn received(w: &WrittenHistogram) -> Result<Histogram, NoHistogram> {
     let number = |whole: Option<u64>, float: Option<f64>| {
         float.or(whole.map(|count| count as f64)).unwrap_or(0.0)
@@ -121,7 +121,7 @@ pub(crate) fn received(w: &WrittenHistogram) -> Result<Histogram, NoHistogram> {
     Ok(histogram)
 }
 
-/// A histogram as it is sent.
+/// Encodes a histogram for sending.
 pub(crate) fn written(sample: &HistogramSample) -> WrittenHistogram {
     let h: &Arc<Histogram> = &sample.value;
     let spans = |buckets: &[(i32, f64)]| {

@@ -1,4 +1,5 @@
-//! What others push: remote-write 1.0 and 2.0 here, the Pushgateway's API and OTLP beside.
+//! Push ingestion. This file handles remote-write 1.0 and 2.0; submodules handle the Pushgateway
+//! API and OTLP.
 
 pub(crate) mod families;
 pub(crate) mod gateway;
@@ -26,33 +27,34 @@ use synod_tsdb::{Exemplar, SeriesId};
 use wire::{WriteRequest, WriteRequest2};
 
 const TEXT: &str = "text/plain; charset=utf-8";
-/// The message of remote-write 1.0, as a content type names it.
+/// The `proto` content type parameter of remote-write 1.0.
 pub(crate) const VERSION1: &str = "prometheus.WriteRequest";
-/// That of 2.0.
+/// The `proto` content type parameter of remote-write 2.0.
 pub(crate) const VERSION2: &str = "io.prometheus.write.v2.Request";
-/// Bytes of a 2.0 request's texts, counted each time that they are referred to.
+/// Maximum total size of a 2.0 request's symbols, counted once per reference.
 const EXPANDED_BYTES_MAX: usize = 64 << 20;
 
 type Told = (StatusCode, String);
 
-/// What was done with a request.
+/// The outcome of a write request.
 #[derive(Default)]
 struct Done {
     samples: usize,
     histograms: usize,
     exemplars: usize,
     refused: usize,
-    /// What the sender is to do, and why.
+    /// Status and message of the error response, if any.
     why: Option<Told>,
 }
 
 impl Done {
-    /// What is wrong for good.
+    /// Records a permanent rejection.
     fn refuse(&mut self, why: String) {
         self.refuse_as(StatusCode::BAD_REQUEST, why);
     }
 
-    /// If one part may be taken later, the sender is to try again: what was taken is known then.
+    /// Records a rejection. The highest status wins, so the sender retries if any part is
+    /// retryable; accepted samples are then recognised as duplicates.
     fn refuse_as(&mut self, status: StatusCode, why: String) {
         self.refused += 1;
         if self.why.as_ref().is_none_or(|(before, _)| *before < status) {
@@ -61,7 +63,7 @@ impl Done {
     }
 }
 
-/// Answers `POST /api/v1/write`.
+/// Handles `POST /api/v1/write`.
 pub(crate) fn write(monitor: &Monitor, request: &Request<Bytes>) -> Response<Bytes> {
     let (done, version2) = match take(monitor, request) {
         Ok(done) => done,
@@ -106,7 +108,7 @@ fn take(monitor: &Monitor, request: &Request<Bytes>) -> Result<(Done, bool), Tol
         None | Some("snappy") => {}
         Some(other) => return Err(unsupported(format!("{other:?}: only snappy is read"))),
     }
-    // Nothing of it is taken, so that the sender may try it again as it is.
+    // Reject before ingesting anything, so that the sender can retry the request unchanged.
     monitor.has_room(false).map_err(|why| (StatusCode::SERVICE_UNAVAILABLE, why))?;
     let body = unsnapped(request.body())?;
     let bad = |e: prost::DecodeError| (StatusCode::BAD_REQUEST, e.to_string());
@@ -121,7 +123,7 @@ fn take(monitor: &Monitor, request: &Request<Bytes>) -> Result<(Done, bool), Tol
     Ok((done, version2))
 }
 
-/// A series with its samples: time and value.
+/// A decoded series. Samples are pairs of timestamp and value.
 struct Series {
     labels: Labels,
     samples: Vec<(i64, f64)>,
@@ -129,7 +131,7 @@ struct Series {
     exemplars: Vec<Exemplar>,
 }
 
-/// Those of the histograms of a series that can be taken.
+/// Returns the valid histograms of a series and records the others as rejected.
 fn sound(labels: &Labels, all: &[WrittenHistogram], done: &mut Done) -> Vec<(i64, Histogram)> {
     let mut found = Vec::with_capacity(all.len());
     for written in all {
@@ -141,8 +143,7 @@ fn sound(labels: &Labels, all: &[WrittenHistogram], done: &mut Done) -> Vec<(i64
     found
 }
 
-/// The labels of a series; `None`: one is named twice, so that nobody knows which series it
-/// is.
+/// Builds the labels of a series. Rejects duplicate label names, which make the series ambiguous.
 fn once_each<'a>(pairs: &[(&'a str, &'a str)], done: &mut Done) -> Option<Labels> {
     let mut names: Vec<&str> = pairs.iter().map(|(name, _)| *name).collect();
     names.sort_unstable();
@@ -154,7 +155,7 @@ fn once_each<'a>(pairs: &[(&'a str, &'a str)], done: &mut Done) -> Option<Labels
     Some(Labels::new(pairs.iter().copied()))
 }
 
-/// What a request of either version says of a metric.
+/// Records metric metadata from either protocol version.
 fn learn(monitor: &Monitor, name: &str, kind: i32, help: &str, unit: &str) {
     let kind = usize::try_from(kind).ok().and_then(|kind| wire::KINDS.get(kind)).copied();
     let says = [("TYPE", kind.unwrap_or_default()), ("HELP", help), ("UNIT", unit)];
@@ -184,7 +185,7 @@ fn of_version1(monitor: &Monitor, written: WriteRequest, done: &mut Done) -> Vec
     all
 }
 
-/// A request of version 2.0 names each text once, and refers to it by its number.
+/// Decodes a 2.0 request, which refers to strings by their index in a symbol table.
 fn of_version2(
     monitor: &Monitor,
     written: WriteRequest2,
@@ -229,10 +230,10 @@ fn of_version2(
     Ok(all)
 }
 
-/// Histograms by their times.
+/// Histograms grouped by timestamp.
 type Natives = BTreeMap<i64, Vec<(SeriesId, Arc<Histogram>)>>;
 
-/// Takes what can be taken; the rest leaves no series behind.
+/// Appends the acceptable samples. Rejected samples leave no empty series behind.
 fn append(monitor: &Monitor, batch: Vec<Series>, done: &mut Done) {
     let mut given = Vec::with_capacity(batch.len());
     let mut by_time: BTreeMap<i64, Vec<(SeriesId, f64)>> = BTreeMap::new();
@@ -256,7 +257,7 @@ fn append(monitor: &Monitor, batch: Vec<Series>, done: &mut Done) {
             }
         }
     }
-    // In the order of their times, whatever they are.
+    // Append floats and histograms together in timestamp order.
     let times: BTreeSet<i64> = by_time.keys().chain(natives.keys()).copied().collect();
     for at in times {
         let mut refused = Vec::new();
@@ -278,7 +279,7 @@ fn append(monitor: &Monitor, batch: Vec<Series>, done: &mut Done) {
     for (labels, exemplar) in exemplars {
         match monitor.exemplar(&labels, exemplar) {
             Ok(()) => done.exemplars += 1,
-            // As Prometheus has it: samples count, exemplars are a help.
+            // As in Prometheus, a rejected exemplar does not fail the request.
             Err(why) => tracing::debug!(series = %labels, error = %why, "an exemplar was refused"),
         }
     }

@@ -1,11 +1,11 @@
-//! OTLP metrics over HTTP, protobuf or JSON (opentelemetry.proto.collector.metrics.v1).
+//! OTLP metrics over HTTP, in protobuf or JSON (`opentelemetry.proto.collector.metrics.v1`).
 //!
-//! Names become Prometheus's: underscores for what its names cannot have, the unit and
-//! `_total` as suffixes. A resource's `service.namespace/service.name` becomes `job`,
-//! `service.instance.id` becomes `instance`, and its other attributes `target_info`. Points
-//! of delta temporality are added up here, from zero at each start of this node, and their
-//! series have its name as a label: points of one sender may come to several nodes, each of
-//! which knows its own part only.
+//! Names are translated to Prometheus conventions: invalid characters become underscores, and the
+//! unit and `_total` are appended. A resource's `service.namespace/service.name` becomes `job`,
+//! `service.instance.id` becomes `instance`, and its other attributes go into `target_info`. Delta
+//! points are accumulated, starting from zero whenever the node starts. Their series carry the
+//! node's name as a label, because one sender's points may reach several nodes, each of which holds
+//! only a partial sum.
 
 use crate::budget::{check_protobuf, check_text};
 use crate::config::{Naming, Otlp};
@@ -28,23 +28,23 @@ use std::sync::{Arc, Mutex, PoisonError};
 use synod_promql::{Histogram, Labels, NAME, STALE};
 use synod_tsdb::{EXEMPLAR_CHARS_MAX, Exemplar, Refused, SeriesId};
 
-/// Delta series that are added up, at most.
+/// Maximum number of accumulated delta series.
 const SUMS_MAX: usize = 200_000;
 
-/// Running sums of series of delta temporality, each with the end of its latest point.
+/// Running sum of each delta series, with the timestamp of its latest point.
 #[derive(Default)]
 pub(crate) struct Sums(Mutex<HashMap<Labels, (i64, f64)>>);
 
 const DELTA: i32 = 1;
-/// The label by which nodes' parts of what was added up are told apart.
+/// The label that distinguishes each node's partial sum of a delta series.
 const NODE: &str = "synod_node";
-/// How gRPC counts failures: the request is wrong, or it may be tried again.
+/// gRPC status codes: `INVALID_ARGUMENT` and the retryable `UNAVAILABLE`.
 const INVALID: i32 = 3;
 const UNAVAILABLE: i32 = 14;
-/// A point says that there is no value any more.
+/// Data point flag for "no recorded value", which becomes a staleness marker.
 const NO_VALUE: u32 = 1;
 
-/// Answers `POST /api/v1/otlp/v1/metrics`, errors too in the form of the request.
+/// Handles `POST /api/v1/otlp/v1/metrics`. Responses, including errors, use the request's encoding.
 pub(crate) fn answer(monitor: &Monitor, request: &Request<Bytes>) -> Response<Bytes> {
     let kind = request.headers().get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok());
     let json = kind.is_some_and(|k| k.starts_with("application/json"));
@@ -68,7 +68,7 @@ pub(crate) fn answer(monitor: &Monitor, request: &Request<Bytes>) -> Response<By
     response.body(body).unwrap_or_default()
 }
 
-/// Takes what a request has; gives what of it was refused, if anything.
+/// Ingests a request. Returns a partial success if any points were rejected.
 fn export(
     monitor: &Monitor,
     request: &Request<Bytes>,
@@ -92,7 +92,7 @@ fn export(
     let taken = take(monitor, exported.map_err(|why| (StatusCode::BAD_REQUEST, why))?);
     match taken.rejected.len() as i64 {
         0 => Ok(None),
-        // The sender has it all still, and what was taken is known when it comes again.
+        // The sender retries the whole request, and accepted points are recognised as duplicates.
         _ if taken.later => Err((StatusCode::SERVICE_UNAVAILABLE, taken.why)),
         rejected_data_points => {
             Ok(Some(PartialSuccess { rejected_data_points, error_message: taken.why }))
@@ -109,29 +109,29 @@ fn partial_json(partial: Option<PartialSuccess>) -> String {
     .to_string()
 }
 
-/// A data point of a request, by its place there; `None`: what is said besides.
+/// The number of a data point in the request, or `None` for a derived sample such as `target_info`.
 type Point = Option<u32>;
 
-/// What is gathered from a request.
+/// Samples and rejections collected from a request.
 #[derive(Default)]
 struct Taken {
     by_time: BTreeMap<i64, Vec<(Labels, f64, Point)>>,
     histograms: BTreeMap<i64, Vec<(Labels, Histogram, Point)>>,
     exemplars: Vec<(Labels, Exemplar, Point)>,
-    /// How many points were begun: the last is the one that is being read.
+    /// Number of points so far, which is also the number of the current point.
     points: u32,
     rejected: BTreeSet<u32>,
     why: String,
-    /// Some of them may be taken later.
+    /// Whether any rejection is retryable.
     later: bool,
 }
 
-/// What all series of a resource and a scope have in common.
+/// Labels shared by all series of a resource and scope.
 #[derive(Clone, Default)]
 struct Base {
-    /// These are so whatever a point says.
+    /// Labels that override point attributes.
     own: Labels,
-    /// Attributes of the resource; those of a point come before them.
+    /// Promoted resource attributes, which point attributes override.
     promoted: Labels,
     naming: Naming,
 }
@@ -141,7 +141,8 @@ impl Base {
         Base { own: self.own.with(name, value), ..self.clone() }
     }
 
-    /// With the attributes of a point; those that become one name are joined by a semicolon.
+    /// Returns the labels for a point. Values of attributes that map to the same name are joined
+    /// with semicolons.
     fn labelled(&self, attributes: &[KeyValue]) -> Labels {
         let mut sorted: Vec<&KeyValue> = attributes.iter().collect();
         sorted.sort_by(|a, b| a.key.cmp(&b.key));
@@ -165,12 +166,12 @@ impl Base {
 }
 
 impl Taken {
-    /// What follows is of the next point.
+    /// Advances to the next point.
     fn begin(&mut self) {
         self.points += 1;
     }
 
-    /// Rejects a point; it counts once, however many series it has.
+    /// Rejects a point. It counts once, even if it maps to several series.
     fn reject(&mut self, point: Point, why: impl FnOnce() -> String) {
         if self.why.is_empty() {
             self.why = why();
@@ -186,7 +187,8 @@ impl Taken {
         self.by_time.entry(at).or_default().push((labels, value, Some(self.points)));
     }
 
-    /// Exemplars of the point that is being read, of series with these labels.
+    /// Records the current point's exemplars. `series` maps an exemplar's value to the labels of
+    /// its series.
     fn exemplify(&mut self, at: i64, all: &[PointExemplar], series: impl Fn(f64) -> Labels) {
         let point = Some(self.points);
         for one in all {
@@ -196,7 +198,7 @@ impl Taken {
     }
 }
 
-/// With the trace and the span as labels, and of the attributes those that there is room for.
+/// Converts an exemplar. Its labels are the trace ID, the span ID and as many attributes as fit.
 fn exemplar(one: &PointExemplar, at: i64) -> Exemplar {
     let hex = |id: &[u8]| id.iter().map(|b| format!("{b:02x}")).collect::<String>();
     let (trace, span) = (hex(&one.trace_id), hex(&one.span_id));
@@ -215,7 +217,7 @@ fn exemplar(one: &PointExemplar, at: i64) -> Exemplar {
     Exemplar { labels, value, at }
 }
 
-/// Takes what can be taken; gives what was not, and why.
+/// Ingests the acceptable points and returns the rejections.
 fn take(monitor: &Monitor, exported: Exported) -> Taken {
     let (mut taken, config) = (Taken::default(), monitor.config());
     for resource in exported.resource_metrics {
@@ -255,7 +257,7 @@ fn take(monitor: &Monitor, exported: Exported) -> Taken {
     taken
 }
 
-/// Appends what is of one time.
+/// Appends the samples of one timestamp.
 fn append(
     monitor: &Monitor,
     taken: &mut Taken,
@@ -265,7 +267,7 @@ fn append(
 ) {
     let mut points: HashMap<SeriesId, Point> = HashMap::new();
     let mut refuse = |labels: &Labels, point: Point, why: &Refused| {
-        // Of what is said besides the points nobody is told.
+        // Rejections of derived samples are not reported to the sender.
         if point.is_some() {
             taken.later |= status_of(why) == StatusCode::SERVICE_UNAVAILABLE;
             taken.reject(point, || format!("series {labels}: {why}"));
@@ -301,7 +303,7 @@ fn append(
     monitor.release(&given);
 }
 
-/// The labels of all series of a resource, and its `target_info`.
+/// Returns a resource's shared labels and its `target_info` series.
 fn of_resource(attributes: &[KeyValue], otlp: &Otlp) -> (Base, Option<Labels>) {
     let get = |key: &str| {
         let found = attributes.iter().find(|a| a.key == key);
@@ -325,7 +327,7 @@ fn of_resource(attributes: &[KeyValue], otlp: &Otlp) -> (Base, Option<Labels>) {
     (base, info)
 }
 
-/// With what a scope says of itself.
+/// Adds the `otel_scope_` labels to `base`.
 fn of_scope(base: &Base, scope: &Scope, schema_url: &str) -> Base {
     let plain = Base { naming: base.naming, ..Base::default() };
     let named = |one: &KeyValue| KeyValue { key: format!("otel_scope_{}", one.key), ..one.clone() };
@@ -340,7 +342,7 @@ fn of_scope(base: &Base, scope: &Scope, schema_url: &str) -> Base {
     all.fold(base.clone(), |base, (name, value)| base.with(name, value))
 }
 
-/// A value as text: numbers as they are, lists and maps as JSON.
+/// Converts an attribute to a label value: strings unchanged, everything else as JSON.
 fn text(value: &AnyValue) -> String {
     match &value.value {
         None => String::new(),
@@ -349,7 +351,7 @@ fn text(value: &AnyValue) -> String {
     }
 }
 
-/// Nesting of values that is shown, at most.
+/// Maximum nesting depth rendered in attribute values.
 const DEPTH_MAX: usize = 16;
 
 fn json(value: &AnyValue, depth: usize) -> serde_json::Value {
@@ -380,7 +382,7 @@ fn ms(nanos: u64) -> i64 {
     (nanos / 1_000_000) as i64
 }
 
-/// Takes one metric; gives the time of its latest point.
+/// Collects one metric and returns the timestamp of its latest point.
 fn one(monitor: &Monitor, taken: &mut Taken, base: &Base, metric: Metric) -> i64 {
     let Metric { name, description, unit, data } = metric;
     let Some(data) = data else { return 0 };
@@ -539,11 +541,11 @@ fn summary(taken: &mut Taken, base: &Base, name: &str, point: &SummaryPoint) -> 
 }
 
 impl Sums {
-    /// Adds a delta; gives the sum so far. A point again, or an earlier one, is not counted.
+    /// Adds a delta and returns the running sum. Rejects duplicate and out-of-order points.
     fn add(&self, labels: &Labels, at: i64, value: f64) -> Result<f64, String> {
         let mut sums = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if sums.len() >= SUMS_MAX && !sums.contains_key(labels) {
-            // Those not heard of for longest are forgotten: a counter that begins anew.
+            // Evict series idle for an hour. If one returns, it looks like a counter reset.
             let oldest = now_ms() - 3_600_000;
             sums.retain(|_, (at, _)| *at > oldest);
             if sums.len() >= SUMS_MAX {

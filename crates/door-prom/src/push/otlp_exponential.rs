@@ -1,11 +1,11 @@
-//! OTLP's exponential histograms, which are native ones: its scale is their schema, and its
-//! buckets are numbered one lower.
+//! Converts OTLP exponential histograms to native histograms. The scale is the schema, and OTLP's
+//! bucket indices are lower by one.
 
 use super::otlp_wire::{KeyValue, PointExemplar};
 use prost::Message;
 use synod_promql::{BUCKETS_MAX, Histogram, NoHistogram, ResetHint, SCHEMAS};
 
-/// What is nearer to zero is in the zero bucket if a point does not say how wide that is.
+/// Default zero bucket threshold for points that specify none.
 const ZERO_THRESHOLD: f64 = 1e-128;
 
 /// `ExponentialHistogram`.
@@ -44,7 +44,7 @@ pub(crate) struct ExponentialPoint {
     pub zero_threshold: f64,
 }
 
-/// `Buckets`: counts from an index on.
+/// `Buckets`: consecutive counts starting at index `offset`.
 #[derive(Message)]
 pub(crate) struct ExponentialBuckets {
     #[prost(sint32, tag = "1")]
@@ -53,7 +53,8 @@ pub(crate) struct ExponentialBuckets {
     pub bucket_counts: Vec<u64>,
 }
 
-/// The point as a native histogram, coarser if it is finer than those can be.
+/// Converts a point to a native histogram, reducing its resolution if it exceeds the highest
+/// schema.
 pub(crate) fn native(point: &ExponentialPoint) -> Result<Histogram, NoHistogram> {
     if point.scale < *SCHEMAS.start() || point.scale > 52 {
         return Err(NoHistogram(format!("the scale {} cannot be kept", point.scale)));

@@ -1,5 +1,5 @@
-//! OTLP's JSON form: protobuf's mapping with names in lower camel case, 64-bit numbers as
-//! text or as numbers, and fields that are not known read over.
+//! Parser for OTLP/JSON: protobuf's JSON mapping with lowerCamelCase names. 64-bit integers may be
+//! strings or numbers, and unknown fields are ignored.
 
 use super::otlp_exponential::{ExponentialBuckets, ExponentialPoint, Exponentials};
 use super::otlp_wire::{
@@ -102,7 +102,7 @@ fn key_value(json: &Json) -> Read<KeyValue> {
     Ok(KeyValue { key: string(json, "key")?, value })
 }
 
-/// Nesting is bounded by the JSON reader.
+/// Parses an `AnyValue`. The JSON parser limits the recursion depth.
 fn any(json: &Json) -> Read<AnyValue> {
     let Some((kind, value)) = json.as_object().and_then(|o| o.iter().next()) else {
         return Ok(AnyValue { value: None });
@@ -181,7 +181,7 @@ fn exemplar(json: &Json) -> Read<PointExemplar> {
     })
 }
 
-/// OTLP's JSON has these as hexadecimal digits, not as base64.
+/// Parses a trace or span ID, which OTLP/JSON encodes as hex instead of base64.
 fn id(json: &Json, name: &str) -> Read<Vec<u8>> {
     let text = string(json, name)?;
     let byte = |pair: &[u8]| {

@@ -1,10 +1,11 @@
-//! From names of OpenTelemetry to names of Prometheus, as the specification of their
-//! compatibility describes it ("underscore escaping with suffixes"), or as the configuration
-//! wants it.
+//! Translates OpenTelemetry names to Prometheus names. The default is the compatibility
+//! specification's "underscore escaping with suffixes"; the configuration can select another
+//! strategy.
 
 use crate::config::Naming;
 
-/// A label's name: what a name cannot have becomes an underscore; a digit does not begin.
+/// Translates a label name: invalid characters become underscores, and a leading digit gets a
+/// prefix.
 pub(super) fn label_name(key: &str, naming: Naming) -> String {
     if !naming.escaped {
         return key.to_owned();
@@ -24,7 +25,7 @@ pub(super) fn label_name(key: &str, naming: Naming) -> String {
     name
 }
 
-/// A metric's name, with its unit and what its kind wants at the end.
+/// Translates a metric name, appending unit and type suffixes if configured.
 pub(super) fn metric_name(name: &str, unit: &str, kind: &str, naming: Naming) -> String {
     match (naming.escaped, naming.suffixes) {
         (true, true) => whole_name(name, unit, kind),
@@ -45,7 +46,7 @@ fn not_a_digit(mut name: String) -> String {
     name
 }
 
-/// The name as it is, with its suffixes behind it, each once.
+/// Appends the suffixes to an unescaped name, without duplicating any.
 fn with_suffixes(name: &str, unit: &str, kind: &str) -> String {
     let (main, per) = units(unit);
     let per = per.map(|per| format!("per_{per}"));
@@ -56,7 +57,7 @@ fn with_suffixes(name: &str, unit: &str, kind: &str) -> String {
     };
     let mut name = name.to_owned();
     for suffix in [last, per.as_deref()].into_iter().flatten() {
-        // With the letter before it, which parts them.
+        // Also strip the separator before the suffix.
         let shorter = name.strip_suffix(suffix).and_then(|rest| {
             rest.char_indices().next_back().map(|(at, _)| at).filter(|at| *at > 0)
         });
@@ -76,7 +77,7 @@ fn whole_name(name: &str, unit: &str, kind: &str) -> String {
         name.split(word).filter(|w| !w.is_empty()).map(str::to_owned).collect();
     let (main, per) = units(unit);
     for suffix in [main, per.map(|per| format!("per_{per}"))].into_iter().flatten() {
-        // A unit that the name has already is not said twice.
+        // Do not repeat a unit that the name already contains.
         let said = words.contains(&suffix) || words.join("_").ends_with(&format!("_{suffix}"));
         if !said {
             words.push(suffix);
@@ -95,7 +96,7 @@ fn whole_name(name: &str, unit: &str, kind: &str) -> String {
     not_a_digit(words.join("_"))
 }
 
-/// The words of a unit of UCUM: what is measured, and per what.
+/// Splits a UCUM unit at the slash and spells out the main unit and the "per" unit.
 fn units(unit: &str) -> (Option<String>, Option<String>) {
     let (main, per) = match unit.split_once('/') {
         Some((main, per)) => (main, Some(per)),
@@ -103,7 +104,7 @@ fn units(unit: &str) -> (Option<String>, Option<String>) {
     };
     let word = |text: &str, known: &[(&str, &str)]| {
         let text = text.trim();
-        // What stands in braces is a remark.
+        // Text in braces is an annotation, not a unit.
         if text.is_empty() || text.contains(['{', '}']) || text == "1" {
             return None;
         }
@@ -115,7 +116,7 @@ fn units(unit: &str) -> (Option<String>, Option<String>) {
     (word(main, &UNITS), per.and_then(|per| word(per, &PER)))
 }
 
-/// Those that Prometheus has words for; others stay as they are.
+/// Units that Prometheus spells out. Other units keep their name.
 const UNITS: [(&str, &str); 25] = [
     ("d", "days"),
     ("h", "hours"),

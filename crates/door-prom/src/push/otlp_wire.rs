@@ -1,5 +1,5 @@
-//! Messages of OTLP metrics (opentelemetry.proto.collector.metrics.v1), as far as they are
-//! acted on.
+//! The subset of OTLP metrics messages (`opentelemetry.proto.collector.metrics.v1`) that Synod
+//! uses.
 
 use super::otlp_exponential::Exponentials;
 use prost::Message;
@@ -120,7 +120,7 @@ pub(crate) enum Data {
 pub(crate) struct Numbers {
     #[prost(message, repeated, tag = "1")]
     pub data_points: Vec<NumberPoint>,
-    /// 1: delta, 2: cumulative; for sums.
+    /// 1 for delta, 2 for cumulative. Sums only.
     #[prost(int32, tag = "2")]
     pub temporality: i32,
     #[prost(bool, tag = "3")]
@@ -146,7 +146,7 @@ pub(crate) struct NumberPoint {
 /// `Exemplar`.
 #[derive(Message)]
 pub(crate) struct PointExemplar {
-    /// Those that the series does not have.
+    /// Attributes that are not part of the series.
     #[prost(message, repeated, tag = "7")]
     pub filtered_attributes: Vec<KeyValue>,
     #[prost(fixed64, tag = "2")]
@@ -234,7 +234,7 @@ pub(crate) struct PartialSuccess {
     pub error_message: String,
 }
 
-/// `google.rpc.Status`: how a request fails.
+/// `google.rpc.Status`, the body of an error response.
 #[derive(Message)]
 pub(crate) struct Status {
     #[prost(int32, tag = "1")]

@@ -3,7 +3,7 @@
 use super::histogram::WrittenHistogram;
 use prost::Message;
 
-/// Kinds of metrics by their number in metadata.
+/// Metric types, indexed by their enum value in metadata.
 pub(crate) const KINDS: [&str; 8] =
     ["", "counter", "gauge", "histogram", "gaugehistogram", "summary", "info", "stateset"];
 
@@ -138,7 +138,7 @@ pub(crate) struct ReadQuery {
 /// `prometheus.LabelMatcher`.
 #[derive(Clone, Message)]
 pub(crate) struct LabelMatcher {
-    /// 0: equal, 1: not equal, 2: a pattern takes it, 3: none does.
+    /// 0 is `=`, 1 is `!=`, 2 is `=~` and 3 is `!~`.
     #[prost(int32, tag = "1")]
     pub kind: i32,
     #[prost(string, tag = "2")]

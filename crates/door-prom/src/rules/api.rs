@@ -1,4 +1,4 @@
-//! The pages about rules, alerts and who is told of them, in Prometheus's shapes.
+//! Prometheus's API endpoints for rules, alerts and Alertmanagers.
 
 use super::Running;
 use super::notify::{Kind, time};
@@ -11,10 +11,10 @@ use std::time::Duration;
 use synod_promql::{Labels, Matcher, all_take, parse_selector};
 use synod_rules::{Alert, Rule, RuleKind, State, exponential};
 
-/// The time of what did not happen yet.
+/// Timestamp shown for an event that has not happened yet.
 const NEVER: &str = "0001-01-01T00:00:00Z";
 
-/// What a request wants to see.
+/// Filter and pagination parameters of a request.
 struct Wanted {
     alerting: bool,
     recording: bool,
@@ -92,7 +92,7 @@ fn labels_of(rule: &Rule) -> Labels {
     Labels::new(rule.spec.labels.iter().map(|(n, t)| (n.as_str(), t.text())))
 }
 
-/// What stands for a group between two pages.
+/// Returns the pagination token of a group.
 fn token(file: &str, name: &str) -> String {
     let bytes = file.bytes().chain([0xff]).chain(name.bytes());
     let hash = bytes.fold(0xcbf2_9ce4_8422_2325u64, |h, b| {
@@ -121,7 +121,7 @@ impl Monitor {
                 next = Some(own);
                 break;
             }
-            // A filter leaves groups out in which nothing is left.
+            // Omit groups whose rules are all filtered out.
             let rules: Vec<usize> =
                 (0..group.rules.len()).filter(|i| wanted.takes(&group.rules[*i])).collect();
             if !rules.is_empty() || group.rules.is_empty() {

@@ -1,4 +1,4 @@
-//! Rule files to groups.
+//! Loads rule files into groups.
 
 use super::{RuleSettings, environment};
 use crate::config::Config;
@@ -8,15 +8,15 @@ use std::sync::Arc;
 use synod_promql::Labels;
 use synod_rules::{Group, RuleFile};
 
-/// The labels that alerts get besides their own: the settings' come before the
-/// configuration file's.
+/// Returns the external labels for alerts. The settings take precedence over the configuration
+/// file.
 pub(super) fn external_labels(settings: &RuleSettings, config: &Config) -> Labels {
     let all = config.external_labels.iter().chain(&settings.external_labels);
     Labels::new(all.map(|(n, v)| (n.as_str(), v.as_str())))
 }
 
-/// All groups that the settings and the configuration name. One file that is wrong makes
-/// all of it wrong: the error names what and where.
+/// Loads all groups from the settings and the configuration. One invalid file fails the whole load,
+/// with an error that gives its location.
 pub(crate) fn load(settings: &Settings, config: &Config) -> Result<Vec<Group>, String> {
     let mut files: Vec<(String, String)> = settings.rules.shipped.clone();
     for pattern in config.rule_files.iter().chain(&settings.rules.files) {

@@ -1,4 +1,4 @@
-//! Rules: which there are, and a task for each group that evaluates it on its interval.
+//! Rule manager: runs one task per group, which evaluates the group at its interval.
 
 mod api;
 mod load;
@@ -19,29 +19,29 @@ use synod_rules::{Environment, Group, Restore, Rule, State, Store, slot};
 use synod_tsdb::SeriesId;
 use tokio::task::JoinHandle;
 
-/// How often it is looked whether there are other rules.
+/// Poll interval for reloaded rules.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// An alert that fires is told of again after so long.
+/// Resend interval of firing alerts, in milliseconds.
 const RESEND: i64 = 60_000;
 
-/// What is evaluated, and who is told of alerts, besides what the configuration file names.
+/// Rule and alerting settings that supplement the configuration file.
 #[derive(Clone, Debug)]
 pub struct RuleSettings {
-    /// Patterns of rule files.
+    /// Glob patterns of rule files.
     pub files: Vec<String>,
-    /// Rule files that are in the program itself: name and text.
+    /// Names and contents of the built-in rule files.
     pub shipped: Vec<(String, String)>,
-    /// Alertmanagers: their addresses, without the API's path.
+    /// Base URLs of Alertmanagers, without the API path.
     pub alertmanagers: Vec<String>,
-    /// Addresses that get alerts in the shape of Alertmanager's webhooks.
+    /// URLs that receive alerts in Alertmanager's webhook format.
     pub webhooks: Vec<String>,
-    /// Labels that alerts get, unless they have them.
+    /// Labels added to alerts, unless already present.
     pub external_labels: Vec<(String, String)>,
-    /// Where this server's pages are, for links in alerts.
+    /// Base URL of this server, for links in alerts.
     pub external_url: String,
-    /// How often groups are evaluated that say nothing, if the configuration says nothing.
+    /// Evaluation interval used when neither the group nor the configuration sets one.
     pub every: Duration,
-    /// How states of alerts are brought back after a restart.
+    /// Settings for restoring alert state after a restart.
     pub restore: Restore,
 }
 
@@ -60,34 +60,34 @@ impl Default for RuleSettings {
     }
 }
 
-/// A group that is evaluated.
+/// A rule group with its evaluation timings.
 pub(crate) struct Running {
     pub group: Group,
-    /// How long the last evaluation of each rule took.
+    /// Duration of each rule's last evaluation.
     pub rules_took: Vec<Duration>,
-    /// How long the last evaluation took.
+    /// Duration of the group's last evaluation.
     pub took: Duration,
 }
 
-/// What the metrics page shows of a group. Apart from the group, which is locked while a
-/// rule is evaluated: the page waits for nothing.
+/// Metrics of a group. They are stored separately so that the metrics page never waits for the
+/// group's lock, which is held during evaluation.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct GroupStats {
-    /// Times it was due and not evaluated.
+    /// Number of missed evaluations.
     pub missed: u64,
-    /// Evaluations of rules.
+    /// Number of rule evaluations.
     pub evaluations: u64,
-    /// Those that failed.
+    /// Number of failed rule evaluations.
     pub failures: u64,
-    /// How long the last evaluation took.
+    /// Duration of the last evaluation.
     pub took: Duration,
-    /// Alerts that are pending.
+    /// Number of pending alerts.
     pub pending: usize,
-    /// Alerts that fire.
+    /// Number of firing alerts.
     pub firing: usize,
 }
 
-/// A group, its state and what is shown of it.
+/// A running group with its state and metrics.
 pub(crate) struct Evaluated {
     pub file: String,
     pub name: String,
@@ -96,7 +96,8 @@ pub(crate) struct Evaluated {
 }
 
 impl Evaluated {
-    /// Waits for a rule that is evaluated: not for the runtime's own threads.
+    /// Locks the group. Blocks while a rule is being evaluated, so avoid calling it on an async
+    /// worker thread.
     pub fn running(&self) -> MutexGuard<'_, Running> {
         held(&self.running)
     }
@@ -109,7 +110,7 @@ impl Evaluated {
 /// A monitor's rules.
 #[derive(Default)]
 pub(crate) struct Rules {
-    /// As they were read last.
+    /// The most recently loaded groups.
     read: RwLock<Arc<Vec<Group>>>,
     running: RwLock<Vec<Arc<Evaluated>>>,
     pub notifier: Notifier,
@@ -120,7 +121,7 @@ fn held<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Rules {
-    /// Takes groups that were read; they are evaluated from the next look on.
+    /// Replaces the loaded groups. They take effect at the manager's next poll.
     pub fn set(&self, groups: Vec<Group>) {
         *self.read.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(groups);
     }
@@ -129,13 +130,13 @@ impl Rules {
         self.read.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Those that are evaluated, in order of file and name.
+    /// Returns the running groups, sorted by file and name.
     pub fn running(&self) -> Vec<Arc<Evaluated>> {
         self.running.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-/// A monitor's series as rules see them.
+/// The storage that rules read from and write to.
 struct Stored<'a> {
     monitor: &'a Monitor,
     until: Instant,
@@ -168,7 +169,7 @@ impl Store for Stored<'_> {
 }
 
 impl Stored<'_> {
-    /// The series of what a rule gave, as far as there may be such.
+    /// Resolves or creates the series of a rule's results, skipping rejected ones.
     fn known<T: Clone>(&self, all: &[(Labels, T)]) -> Vec<(SeriesId, T)> {
         let one = |(labels, value): &(Labels, T)| match self.monitor.series(labels) {
             Ok(id) => Some((id, value.clone())),
@@ -189,7 +190,7 @@ impl Monitor {
 
 type Key = (String, String);
 
-/// Keeps a task for each group, and the receivers of alerts.
+/// Keeps one task running per group and per alert receiver.
 pub(crate) async fn manage(monitor: Monitor, around: Surroundings) {
     while !monitor.is_ready() {
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -249,24 +250,25 @@ fn start(
     Arc::new(Evaluated { file, name, running, shown: Mutex::new(shown) })
 }
 
-/// Evaluates a group whenever it is due.
+/// Evaluates a group at its interval.
 async fn follow(monitor: Monitor, group: Arc<Evaluated>, interval: i64) {
     let (file, name) = (&group.file, &group.name);
     let mut last = slot(file, name, interval, now_ms());
     let mut rounds = 0u32;
     loop {
-        // Not longer than the interval, also when the clock was set back.
+        // Never wait longer than the interval, even if the clock was set back.
         let wait = (last + interval - now_ms()).clamp(0, interval);
         tokio::time::sleep(Duration::from_millis(wait as u64)).await;
         let due = slot(file, name, interval, now_ms());
         if due == last {
             continue;
         }
-        // Those that passed while it was busy are left out.
+        // Skip the slots that passed during the previous evaluation.
         let missed = ((due - last) / interval - 1).max(0) as u64;
         last = due;
         rounds = rounds.saturating_add(1);
-        // The second look: by then what it needs was scraped, and recorded by other rules.
+        // Restore after the second evaluation, when the inputs have been scraped or recorded by
+        // other rules.
         let restores = rounds == 2;
         let (own, evaluated) = (monitor.clone(), group.clone());
         let evaluating = tokio::task::spawn_blocking(move || {
@@ -294,7 +296,7 @@ fn evaluate(monitor: &Monitor, evaluated: &Evaluated, at: i64, missed: u64) {
     let rules = evaluated.running().group.rules.len();
     let mut failures = 0;
     for index in 0..rules {
-        // Only for one rule, so that the pages can be read in between.
+        // Lock per rule, so that API requests can read the group in between.
         let mut running = evaluated.running();
         let begun = Instant::now();
         let before = running.group.rules[index].error.clone();
@@ -324,7 +326,7 @@ fn evaluate(monitor: &Monitor, evaluated: &Evaluated, at: i64, missed: u64) {
     *shown = GroupStats { missed, evaluations, failures, took, pending, firing };
 }
 
-/// What the groups of a monitor have in common.
+/// Builds the environment shared by all groups.
 fn environment(
     settings: &RuleSettings,
     external: &Labels,

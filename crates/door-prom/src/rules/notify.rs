@@ -1,8 +1,8 @@
-//! Telling others of alerts: Alertmanagers by their API, webhooks in their shape.
+//! Sends alerts to Alertmanagers and webhooks.
 //!
-//! Each receiver has a bounded queue and a task, so that one that is gone holds up nobody.
-//! What it did not take is tried again; what became old meanwhile is left out, since alerts
-//! that go on firing are told of again each minute.
+//! Each receiver has its own bounded queue and task, so an unreachable one does not block the
+//! others. Failed requests are retried. Alerts that expire in the meantime are dropped, since
+//! alerts that keep firing are resent every minute.
 
 use super::{RESEND, load, webhook};
 use crate::client::Client;
@@ -25,20 +25,19 @@ use synod_rules::{Alert, Group, link};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-/// Alerts that wait for one receiver, at most.
+/// Maximum number of queued alerts per receiver.
 const WAITING_MAX: usize = 10_000;
-/// Alerts of a request, at most.
+/// Maximum number of alerts per Alertmanager request.
 const BATCH_MAX: usize = 64;
-/// How long a request may take, if nothing says.
+/// Default request timeout.
 const WITHIN: Duration = Duration::from_secs(10);
-/// Pauses between tries: the first, and the longest.
+/// Initial and maximum retry backoff.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-/// Bytes of an answer that are read.
+/// Maximum size of a response.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
-/// Where Alertmanagers take alerts.
 const ALERTS_PATH: &str = "/api/v2/alerts";
 
-/// An alert as others are told of it. Times are Unix ms.
+/// An alert notification. Times are Unix milliseconds.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Notice {
     pub labels: Labels,
@@ -47,21 +46,21 @@ pub(crate) struct Notice {
     pub ends: i64,
     pub resolved: bool,
     pub link: String,
-    /// File and name of its group.
+    /// File and name of the rule group.
     pub group: (String, String),
 }
 
-/// An RFC 3339 time.
+/// Formats a timestamp as RFC 3339.
 pub(crate) fn time(ms: i64) -> String {
     let at = UNIX_EPOCH + Duration::from_millis(u64::try_from(ms).unwrap_or(0));
     humantime::format_rfc3339_millis(at.min(SystemTime::UNIX_EPOCH + MAX_SHOWN)).to_string()
 }
 
-/// The library shows times up to the year 9999.
+/// `humantime` can format times only up to the year 9999.
 const MAX_SHOWN: Duration = Duration::from_secs(253_402_300_799);
 
 impl Notice {
-    /// As an Alertmanager takes it.
+    /// Serialises the alert for Alertmanager's API.
     fn json(&self, out: &mut String) {
         out.push_str("{\"labels\":");
         labels_json(out, &self.labels);
@@ -76,14 +75,14 @@ impl Notice {
         );
     }
 
-    /// Whether nobody needs to be told any more: it was firing, and was to be told of again
-    /// since.
+    /// Returns whether this firing notification has expired. If the alert still fires, it has been
+    /// resent since.
     fn is_old(&self, now: i64) -> bool {
         !self.resolved && self.ends < now
     }
 }
 
-/// How a receiver is reached, and what it wants.
+/// The protocol of a receiver.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Kind {
     /// Alertmanager's API.
@@ -92,7 +91,7 @@ pub(crate) enum Kind {
     Webhook,
 }
 
-/// An address without what may be secret: of a webhook that is often its path.
+/// Redacts the credentials in a URL, and also the path of a webhook, which is often secret.
 fn shown(url: &str, kind: &Kind) -> String {
     let shown = masked(url);
     let host = shown.find("://").map_or(0, |at| at + 3);
@@ -104,19 +103,19 @@ fn shown(url: &str, kind: &Kind) -> String {
     }
 }
 
-/// One receiver.
+/// The queue and counters of one alert receiver.
 pub(crate) struct Receiver {
     url: String,
-    /// Its address as others may see it: on pages, in series, in the log.
+    /// Redacted URL for API responses, metrics and logs.
     pub shown: String,
     pub kind: Kind,
     waiting: Mutex<VecDeque<Notice>>,
     more: Notify,
-    /// Alerts that it took.
+    /// Number of alerts delivered.
     pub sent: AtomicU64,
-    /// Alerts in requests that it did not take, each try counted.
+    /// Number of alerts in failed requests, counted per attempt.
     pub failed: AtomicU64,
-    /// Alerts that it is not told of: too many waited, or they were too old.
+    /// Number of alerts dropped because the queue was full or retries ran out.
     pub dropped: AtomicU64,
 }
 
@@ -138,7 +137,7 @@ impl Receiver {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How many alerts wait.
+    /// Returns the number of queued alerts.
     pub fn pending(&self) -> usize {
         self.waiting().len()
     }
@@ -164,7 +163,7 @@ impl Receiver {
     }
 }
 
-/// Those that are told of alerts.
+/// The current set of alert receivers.
 #[derive(Default)]
 pub(crate) struct Notifier {
     receivers: Mutex<Vec<Arc<Receiver>>>,
@@ -175,7 +174,7 @@ impl Notifier {
         self.receivers.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Tells everybody of a group's alerts.
+    /// Queues a group's alerts for every receiver.
     pub fn tell(&self, monitor: &Monitor, group: &Group, alerts: Vec<(usize, Alert)>) {
         let config = monitor.config();
         let settings = &monitor.0.settings.rules;
@@ -203,27 +202,27 @@ impl Notifier {
     }
 }
 
-/// A section of the configuration, and where it finds Alertmanagers.
+/// An `alertmanagers` section with its running discovery sources.
 struct Section {
     of: Alertmanagers,
     sources: Vec<Source>,
 }
 
-/// How requests to a receiver are made.
+/// Protocol, client settings and timeout of a receiver.
 type Way = (Kind, Http, Duration);
 
-/// Keeps a task for each receiver.
+/// Manages one task per receiver.
 #[derive(Default)]
 pub(super) struct Receivers {
     config: Option<Arc<Config>>,
     sections: Vec<Section>,
     tasks: BTreeMap<String, (Way, Arc<Receiver>, JoinHandle<()>)>,
-    /// Those that cannot be told of anything, and why: said once.
+    /// Errors by URL for receivers whose client could not be created, so that each is logged once.
     failed: BTreeMap<String, String>,
 }
 
 impl Receivers {
-    /// Brings the tasks in line with the settings and what the sources say.
+    /// Reconciles the tasks with the settings and the discovered Alertmanagers.
     pub fn follow(&mut self, monitor: &Monitor, around: &Surroundings) {
         let config = monitor.config();
         if !self.config.as_ref().is_some_and(|c| Arc::ptr_eq(c, &config)) {
@@ -319,7 +318,7 @@ fn section(of: &Alertmanagers, around: &Surroundings) -> Section {
     Section { of: of.clone(), sources }
 }
 
-/// Where an Alertmanager that was found takes alerts; `None`: relabelling dropped it.
+/// Returns the alerts URL of a discovered Alertmanager, or `None` if relabelling drops it.
 fn address(of: &Alertmanagers, found: &Labels) -> Option<String> {
     let path = format!("/{}", of.path_prefix.trim_matches('/'));
     let path = format!("{}{ALERTS_PATH}", path.trim_end_matches('/'));
@@ -337,7 +336,7 @@ fn address(of: &Alertmanagers, found: &Labels) -> Option<String> {
     Some(format!("{}://{address}{}", labels.get("__scheme__"), labels.get("__alerts_path__")))
 }
 
-/// Sends what waits for a receiver, for as long as it is wanted.
+/// Sends a receiver's queued alerts until the task is aborted.
 async fn serve(receiver: Arc<Receiver>, client: Client, within: Duration, monitor: Monitor) {
     let mut known = webhook::Known::default();
     loop {
@@ -365,7 +364,8 @@ async fn serve(receiver: Arc<Receiver>, client: Client, within: Duration, monito
     }
 }
 
-/// Tries until it is taken, refused for good, or told anew anyhow.
+/// Retries a request with exponential backoff until it succeeds, fails permanently, or is
+/// superseded by a resend.
 async fn deliver(
     receiver: &Receiver,
     client: &Client,
@@ -391,7 +391,8 @@ async fn deliver(
         };
         receiver.failed.fetch_add(count as u64, Ordering::Relaxed);
         tracing::warn!(url = receiver.shown, error = why, "alerts could not be sent");
-        // An Alertmanager hears of what still fires again; a webhook only of changes.
+        // Firing alerts are resent to an Alertmanager, so giving up is safe. A webhook receives
+        // only changes.
         let old = begun.elapsed() > Duration::from_millis(4 * RESEND as u64);
         if old && receiver.kind == Kind::Alertmanager {
             receiver.dropped.fetch_add(count as u64, Ordering::Relaxed);
@@ -402,10 +403,10 @@ async fn deliver(
     }
 }
 
-/// Why a request was not taken.
+/// A failed request.
 struct Refusal {
     why: String,
-    /// Whether it may be taken later.
+    /// Whether the request is retryable.
     again: bool,
 }
 

@@ -1,4 +1,4 @@
-//! What rules and notices show of themselves on the metrics page.
+//! Metrics about rule evaluation and alert notifications.
 
 use super::GroupStats;
 use super::notify::Receiver;
@@ -8,7 +8,7 @@ use synod_metrics::Page;
 use synod_promql::quoted;
 
 impl Monitor {
-    /// The families about rules and those who are told of alerts.
+    /// Writes the rule and notification metrics to `page`.
     pub(crate) fn show_rules(&self, page: &mut Page) {
         let groups = self.0.rules.running();
         let label = |file, name| format!("rule_group={}", quoted(&format!("{file};{name}")));

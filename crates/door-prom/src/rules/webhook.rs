@@ -1,5 +1,5 @@
-//! Alerts in the shape of Alertmanager's webhooks, version 4: one message for all alerts of
-//! a rule group, when one of them changes.
+//! Alertmanager's webhook format, version 4. When an alert changes, one message is sent with all
+//! alerts of its rule group.
 
 use super::notify::{Notice, time};
 use crate::json::{labels as labels_json, list, text};
@@ -7,32 +7,32 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use synod_promql::{Labels, NAME};
 
-/// A group whose alerts do not change is told of again after so long, ms.
+/// Repeat interval for a group whose alerts have not changed, in milliseconds.
 const REPEAT: i64 = 4 * 3_600_000;
-/// A firing alert has no end yet.
+/// The `endsAt` value of a firing alert.
 const NO_TIME: &str = "0001-01-01T00:00:00Z";
 
-/// What a receiver knows of a group.
+/// The alerts of one group last sent to a receiver.
 #[derive(Default)]
 struct Told {
     alerts: BTreeMap<Labels, Notice>,
     last: i64,
 }
 
-/// What a receiver knows.
+/// Notification state of one receiver, by group.
 #[derive(Default)]
 pub(super) struct Known {
     groups: BTreeMap<(String, String), Told>,
 }
 
 impl Known {
-    /// The messages that these make necessary, each with how many alerts it tells of.
+    /// Applies `notices` and returns the messages to send, each with its number of alerts.
     pub fn messages(&mut self, notices: Vec<Notice>, now: i64, url: &str) -> Vec<(usize, String)> {
         let mut changed = BTreeMap::new();
         for notice in notices {
             let told = self.groups.entry(notice.group.clone()).or_default();
             let before = told.alerts.get(&notice.labels).map(|n| n.resolved);
-            // The end of what it never heard of is no news.
+            // Do not report the resolution of an alert that was never sent as firing.
             let news = match before {
                 Some(resolved) => resolved != notice.resolved,
                 None => !notice.resolved,
@@ -56,14 +56,14 @@ impl Known {
     }
 }
 
-/// What all have in common.
+/// Returns the labels common to all sets.
 fn common<'a>(all: impl IntoIterator<Item = Labels> + 'a) -> Labels {
     let mut all = all.into_iter();
     let first = all.next().unwrap_or_default();
     all.fold(first, |common, next| Labels::new(common.iter().filter(|(n, v)| next.get(n) == *v)))
 }
 
-/// A number that tells the alert from others, made as Alertmanager makes it.
+/// Computes an alert's fingerprint as Alertmanager does.
 fn fingerprint(labels: &Labels) -> String {
     let bytes = labels.iter().flat_map(|(n, v)| {
         n.bytes().chain([0xff]).chain(v.bytes()).chain([0xff]).collect::<Vec<u8>>()

@@ -1,9 +1,8 @@
-//! Remote-write out: what this node takes is sent on to other systems.
+//! Outgoing remote-write: forwards the samples that this node ingests.
 //!
-//! Each receiver has a queue of its own, bounded in samples: when a receiver is gone for
-//! longer than that lasts, the oldest are dropped and counted. What waits is lost when the
-//! node ends; it is in this node's own series all the same. Several requests are under way at a
-//! time when much waits ([`sender`]).
+//! Each receiver has its own queue, bounded by sample count. On overflow the oldest samples are
+//! dropped and counted. Queued samples are lost when the node exits, though they remain in its
+//! local storage. A backlog is sent with concurrent requests ([`sender`]).
 
 mod request;
 mod sender;
@@ -25,23 +24,23 @@ use synod_tsdb::{Exemplar, SeriesId};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-/// Samples that wait for one receiver, at most.
+/// Maximum number of queued samples per receiver.
 const WAITING_MAX: usize = 2_000_000;
-/// How often it is looked whether the configuration changed.
+/// Poll interval for configuration changes.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Samples of one time.
+/// Samples that share a timestamp.
 type Batch = (i64, Values);
 
 /// Samples of one kind.
 enum Values {
     Numbers(Vec<(SeriesId, f64)>),
     Histograms(Vec<(SeriesId, Arc<Histogram>)>),
-    /// One of a series.
+    /// One exemplar of a series.
     Exemplar(SeriesId, Box<Exemplar>),
 }
 
 impl Values {
-    /// How many they are; a histogram counts as the numbers that are in it.
+    /// Returns the queue weight. A histogram counts as the number of values in it.
     fn len(&self) -> usize {
         match self {
             Values::Numbers(all) => all.len(),
@@ -51,12 +50,12 @@ impl Values {
     }
 }
 
-/// What waits for a receiver, and what became of the rest.
+/// A receiver's queue and delivery counters.
 pub(crate) struct Outbox {
     name: String,
-    /// It gets histograms.
+    /// Whether to send native histograms.
     histograms: bool,
-    /// It gets exemplars.
+    /// Whether to send exemplars.
     exemplars: bool,
     waiting: Mutex<Waiting>,
     more: Notify,
@@ -66,20 +65,20 @@ pub(crate) struct Outbox {
     retried: AtomicU64,
 }
 
-/// How sending on to a receiver goes.
+/// Delivery statistics of a remote-write receiver.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReceiverStatus {
-    /// Its name in the configuration.
+    /// Name in the configuration.
     pub name: String,
-    /// Samples that it took.
+    /// Samples accepted.
     pub sent: u64,
-    /// Samples that it refused for good.
+    /// Samples rejected permanently.
     pub refused: u64,
-    /// Samples that were dropped since too many waited.
+    /// Samples dropped because the queue was full.
     pub dropped: u64,
-    /// Samples that wait.
+    /// Samples in the queue.
     pub pending: usize,
-    /// Requests that were tried again.
+    /// Requests retried.
     pub retried: u64,
 }
 
@@ -120,7 +119,7 @@ impl Outbox {
         }
     }
 
-    /// How many samples wait.
+    /// Returns the number of queued samples.
     fn pending(&self) -> usize {
         self.waiting().samples
     }
@@ -131,14 +130,14 @@ impl Outbox {
         }
     }
 
-    /// Histograms, if the receiver is to have them.
+    /// Queues histograms if the receiver is configured for them.
     pub fn put_histograms(&self, at: i64, all: &[(SeriesId, Arc<Histogram>)]) {
         if !all.is_empty() && self.histograms {
             self.queue((at, Values::Histograms(all.to_vec())));
         }
     }
 
-    /// An exemplar of a series, if the receiver is to have them.
+    /// Queues an exemplar if the receiver is configured for them.
     pub fn put_exemplar(&self, id: SeriesId, exemplar: &Exemplar) {
         if self.exemplars {
             self.queue((exemplar.at, Values::Exemplar(id, Box::new(exemplar.clone()))));
@@ -158,7 +157,7 @@ impl Outbox {
         self.more.notify_one();
     }
 
-    /// The oldest samples, this many at most.
+    /// Dequeues up to `most` of the oldest samples.
     fn take(&self, most: usize) -> Vec<Batch> {
         let mut waiting = self.waiting();
         let taken = first(&mut waiting.batches, most);
@@ -166,7 +165,8 @@ impl Outbox {
         taken
     }
 
-    /// Waits until a request's worth is there, or until what is there has waited so long.
+    /// Waits until `enough` samples are queued, or until the queue has been non-empty for
+    /// `deadline`.
     async fn wait(&self, enough: usize, deadline: Duration) {
         while self.pending() == 0 {
             self.more.notified().await;
@@ -176,12 +176,13 @@ impl Outbox {
                 self.more.notified().await;
             }
         };
-        // Time is up: what there is goes.
+        // On timeout, send a partial batch.
         let _ = tokio::time::timeout(deadline, filled).await;
     }
 }
 
-/// Takes the first samples off, this many at most; but a histogram is never alone too many.
+/// Removes up to `most` samples from the front. Histogram batches are not split and may exceed the
+/// limit.
 fn first(batches: &mut VecDeque<Batch>, most: usize) -> Vec<Batch> {
     let (mut taken, mut room) = (Vec::new(), most);
     while room > 0 {
@@ -198,7 +199,7 @@ fn first(batches: &mut VecDeque<Batch>, most: usize) -> Vec<Batch> {
     taken
 }
 
-/// Shares samples out among so many requests: all of a series go the same way, in their order.
+/// Splits samples into `ways` shards by series, preserving each series' order.
 fn shared(batches: Vec<Batch>, ways: usize, hasher: &RandomState) -> Vec<VecDeque<Batch>> {
     if ways <= 1 {
         return vec![batches.into()];
@@ -230,7 +231,7 @@ fn shared(batches: Vec<Batch>, ways: usize, hasher: &RandomState) -> Vec<VecDequ
     shares
 }
 
-/// Keeps a sender for each receiver that the configuration names.
+/// Keeps one sender running per configured receiver.
 pub(crate) async fn manage(monitor: Monitor) {
     let mut running: Vec<(RemoteWrite, Arc<Outbox>, JoinHandle<()>)> = Vec::new();
     let mut failed: HashMap<String, String> = HashMap::new();
@@ -252,7 +253,7 @@ pub(crate) async fn manage(monitor: Monitor) {
             if running.iter().any(|(r, ..)| r == settings) {
                 continue;
             }
-            // What waits for a receiver goes to it, however it is reached now.
+            // Keep a receiver's queue when its connection settings change.
             let gets = |o: &Outbox| (o.histograms, o.exemplars);
             let wants = (settings.histograms, settings.exemplars);
             let same = |o: &&Arc<Outbox>| o.name == settings.name && gets(o) == wants;

@@ -1,4 +1,4 @@
-//! Requests of remote-write as they are sent, by either version.
+//! Encoding of remote-write 1.0 and 2.0 requests.
 
 use crate::exposition::Meaning;
 use crate::push::histogram::WrittenHistogram;
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, HashMap};
 use synod_promql::{Labels, NAME};
 use synod_tsdb::Exemplar;
 
-/// What a request has of a series: samples or histograms, and their exemplars.
+/// The samples, histograms and exemplars of one series in a request.
 #[derive(Default)]
 pub(super) struct Content {
     pub samples: Vec<WrittenSample>,
@@ -20,21 +20,21 @@ pub(super) struct Content {
     pub exemplars: Vec<Exemplar>,
 }
 
-/// A request that both versions can say.
+/// A request, independent of the protocol version.
 pub(super) struct Request {
     pub series: Vec<(Labels, Content)>,
-    /// What the receiver is to know of their metrics; version 2.0 says it with each series.
+    /// Metric metadata for version 1.0. Version 2.0 attaches it to each series instead.
     pub metadata: Vec<Metadata1>,
 }
 
 impl Request {
-    /// Samples and histograms in it.
+    /// Returns the number of float and histogram samples.
     pub fn samples(&self) -> u64 {
         let count = |(_, c): &(Labels, Content)| (c.samples.len() + c.histograms.len()) as u64;
         self.series.iter().map(count).sum()
     }
 
-    /// As it is sent.
+    /// Encodes and compresses the request body.
     pub fn body(&self, version2: bool, meanings: &Meanings) -> Bytes {
         packed(&match version2 {
             true => version_2(&self.series, meanings).encode_to_vec(),
@@ -60,8 +60,7 @@ impl Request {
     }
 }
 
-/// A request of remote-write 1.0 with these series and their samples (time in ms, value),
-/// as it is sent.
+/// Builds a compressed remote-write 1.0 body from series and their `(timestamp_ms, value)` samples.
 pub fn packed_write(all: impl IntoIterator<Item = (Labels, Vec<(i64, f64)>)>) -> Bytes {
     let sample = |(timestamp, value)| WrittenSample { value, timestamp };
     let one = |(labels, samples): (Labels, Vec<(i64, f64)>)| {
@@ -73,14 +72,14 @@ pub fn packed_write(all: impl IntoIterator<Item = (Labels, Vec<(i64, f64)>)>) ->
 }
 
 fn packed(body: &[u8]) -> Bytes {
-    // Bodies are far below what the format can hold.
+    // Bodies are far below Snappy's size limit.
     snap::raw::Encoder::new().compress_vec(body).unwrap_or_default().into()
 }
 
 pub(crate) type Meanings = BTreeMap<String, Meaning>;
 
-/// What is known of a series' metric: of a classic histogram's parts, or a counter's total,
-/// it is known by the family's name.
+/// Looks up the metadata of a series, falling back to the family name for suffixes such as
+/// `_bucket` and `_total`.
 pub(crate) fn meaning_of<'a>(
     meanings: &'a Meanings,
     series: &str,
@@ -91,12 +90,13 @@ pub(crate) fn meaning_of<'a>(
     known(series).or_else(|| known(family?))
 }
 
-/// Its type's number.
+/// Returns the wire enum value of the metric type.
 pub(super) fn kind_of(meaning: &Meaning) -> i32 {
     KINDS.iter().position(|kind| *kind == meaning.kind).unwrap_or(0) as i32
 }
 
-/// Version 2.0 wants samples or histograms of a series, not both in one part.
+/// Builds a 2.0 request. One `TimeSeries` may not hold both floats and histograms, so mixed series
+/// are split.
 fn version_2(all: &[(Labels, Content)], meanings: &Meanings) -> WriteRequest2 {
     let mut numbers: HashMap<String, u32> = HashMap::from([(String::new(), 0)]);
     let mut symbols = vec![String::new()];

@@ -1,6 +1,6 @@
-//! Sends what waits for a receiver. In each round as many requests are under way as there is
-//! work for, within the bounds of the configuration, and a series is in one of them only: its
-//! samples arrive in their order, however far away the receiver is.
+//! Drains a receiver's queue. Each round uses as many concurrent shards as the backlog needs,
+//! within the configured limits. A series belongs to one shard per round, so its samples arrive in
+//! order regardless of latency.
 
 use super::request::{Content, Request, kind_of};
 use super::{Batch, Meanings, Outbox, Values, first, meaning_of, shared};
@@ -22,57 +22,58 @@ use synod_promql::{HistogramSample, Labels, NAME};
 use synod_tsdb::{Exemplar, SeriesId};
 use tokio::task::JoinSet;
 
-/// Bytes of an answer that are read.
+/// Maximum size of a response.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
-/// How often a receiver is told again what a metric is.
+/// Resend interval for metric metadata.
 const MEANINGS_EVERY: Duration = Duration::from_secs(60);
-/// Names of series that are remembered as they are sent.
+/// Capacity of the label and metadata caches.
 const NAMES_MAX: usize = 500_000;
-/// Series of which exemplars wait for their next sample.
+/// Maximum number of series with exemplars waiting for their next sample.
 const EXEMPLARS_MAX: usize = 10_000;
-/// A receiver's `Retry-After` counts up to here.
+/// Upper limit on a receiver's `Retry-After`.
 const PAUSE_MAX: Duration = Duration::from_secs(3_600);
-/// By these a receiver of version 2.0 says what it took.
+/// Response headers in which a 2.0 receiver reports how much it wrote.
 const WRITTEN: [&str; 3] = [
     "x-prometheus-remote-write-samples-written",
     "x-prometheus-remote-write-histograms-written",
     "x-prometheus-remote-write-exemplars-written",
 ];
 
-/// Makes the requests.
+/// Builds the requests for one receiver.
 pub(super) struct Sender {
     way: Arc<Way>,
-    /// As they are sent; none: relabelling drops the series.
+    /// Cache of outgoing labels. `None` means that relabelling drops the series.
     names: HashMap<SeriesId, Option<Labels>>,
-    /// The configuration whose external labels they have.
+    /// The configuration from which `names` was computed.
     named_by: Arc<Config>,
-    /// When it was told last what a metric is, by its name.
+    /// Time at which each metric's metadata was last sent.
     meant: HashMap<String, Instant>,
-    /// They go with a sample of their series, since receivers refuse them alone.
+    /// Exemplars held for the next sample of their series, since receivers reject them on their
+    /// own.
     exemplars: HashMap<SeriesId, Vec<Exemplar>>,
     hasher: RandomState,
 }
 
-/// The way to the receiver, which requests share.
+/// Connection state shared by concurrent requests.
 struct Way {
     monitor: Monitor,
     client: Client,
     settings: RemoteWrite,
     outbox: Arc<Outbox>,
-    /// It did not take the last one.
+    /// Whether the last request failed and is being retried.
     failed: AtomicBool,
-    /// It does not know version 2.0.
+    /// Whether to use version 1.0, by configuration or as a fallback.
     old: AtomicBool,
 }
 
-/// What became of a request.
+/// The outcome of a request.
 enum Sent {
     Taken,
-    /// For good; but so many samples were taken.
+    /// Permanent failure, with the number of samples accepted anyway.
     Refused(String, u64),
-    /// It may be taken later, perhaps not before so long.
+    /// Retryable failure, with the `Retry-After` delay if given.
     Again(String, Option<Duration>),
-    /// The receiver does not know this version.
+    /// The receiver does not support this protocol version.
     Unknown(String),
 }
 
@@ -122,12 +123,12 @@ impl Sender {
                     }
                 });
             }
-            // A panic there was told when it came.
+            // Any panic has already been reported.
             while sending.join_next().await.is_some() {}
         }
     }
 
-    /// The request for some samples; `None`: nothing is sent of them.
+    /// Builds a request from `batches`, or returns `None` if all samples are filtered out.
     fn request(&mut self, batches: &[Batch]) -> Option<Request> {
         let oldest = match self.way.settings.queue.age_max.as_millis() as i64 {
             0 => i64::MIN,
@@ -178,7 +179,7 @@ impl Sender {
         Some(Request { series, metadata })
     }
 
-    /// What the receiver was not told of late of the metrics that these are of.
+    /// Returns the metadata for these series that has not been sent recently.
     fn metadata(&mut self, all: &[(Labels, Content)], meanings: &Meanings) -> Vec<Metadata1> {
         if self.meant.len() > NAMES_MAX {
             self.meant.clear();
@@ -200,20 +201,20 @@ impl Sender {
         said
     }
 
-    /// A series' labels as they are sent.
+    /// Returns the outgoing labels of a series.
     fn name(&mut self, id: SeriesId) -> Option<Labels> {
         self.follow_config();
         if let Some(known) = self.names.get(&id) {
             return known.clone();
         }
-        // A series that is no more by now has no name to be sent by.
+        // A series that has since been removed has no labels and cannot be sent.
         let labels = self.way.monitor.head().labels(id)?;
         let labels = self.as_sent(labels);
         self.names.insert(id, labels.clone());
         labels
     }
 
-    /// What names were made by may have changed.
+    /// Clears the label cache if it is full or the configuration has changed.
     fn follow_config(&mut self) {
         let config = self.way.monitor.config();
         if self.names.len() > NAMES_MAX || !Arc::ptr_eq(&config, &self.named_by) {
@@ -222,7 +223,7 @@ impl Sender {
         }
     }
 
-    /// With the external labels, relabelled; `None`: the series is not sent.
+    /// Adds the external labels and applies relabelling. Returns `None` if the series is dropped.
     fn as_sent(&self, mut labels: Labels) -> Option<Labels> {
         for (name, value) in &self.named_by.external_labels {
             if labels.get(name).is_empty() {
@@ -234,7 +235,8 @@ impl Sender {
 }
 
 impl Way {
-    /// Tries until the receiver has decided.
+    /// Retries with exponential backoff until the receiver accepts or permanently rejects the
+    /// request.
     async fn deliver(&self, request: Request) {
         let (receiver, samples) = (&self.settings.name, request.samples());
         let (mut pause, longest) = self.settings.queue.backoff;
@@ -318,7 +320,7 @@ impl Way {
     }
 }
 
-/// What an answer means.
+/// Classifies a response.
 fn judged(
     status: StatusCode,
     headers: &HeaderMap,
@@ -330,8 +332,8 @@ fn judged(
         |name: &str| -> Option<u64> { headers.get(name)?.to_str().ok()?.trim().parse().ok() };
     let written = WRITTEN.map(number);
     if status.is_success() && version2 && written.iter().all(Option::is_none) {
-        // The specification wants this taken for a 415: a receiver of 1.0 found nothing that it
-        // knows, and is content.
+        // The specification treats this as a 415: a 1.0 receiver saw no known fields and reported
+        // success.
         return Sent::Unknown(format!("{why}: it does not say how much it took"));
     }
     if status.is_success() {
@@ -340,7 +342,7 @@ fn judged(
     if status == StatusCode::UNSUPPORTED_MEDIA_TYPE && version2 {
         return Sent::Unknown(why);
     }
-    // A redirect that is not followed is a mistake that somebody will mend.
+    // An unfollowed redirect is a misconfiguration that can be fixed, so retry it.
     let again = status.is_server_error()
         || status.is_redirection()
         || status == StatusCode::TOO_MANY_REQUESTS && retry_429;

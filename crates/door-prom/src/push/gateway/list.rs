@@ -1,5 +1,5 @@
-//! What was pushed, as the Pushgateway's own API lists it: `/api/v1/metrics` and
-//! `/api/v1/status`; and `/api/v1/admin/wipe`, which deletes all of it.
+//! The Pushgateway's query and admin endpoints: `/api/v1/metrics`, `/api/v1/status` and
+//! `/api/v1/admin/wipe`.
 
 use super::{Group, Key, held, internal};
 use crate::fan::Peer;
@@ -15,7 +15,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use synod_promql::{Labels, NAME};
 
 impl Monitor {
-    /// All groups of all nodes. Families of one group may be with several.
+    /// Lists the groups of all nodes, merging a group whose families are on different nodes.
     pub(crate) fn pushed_groups(&self, path: &str, form: &Form) -> Result<Success, Failure> {
         let own: Vec<Value> = held(&self.gateway().groups).all.iter().map(shown).collect();
         let (others, warnings) = self.elsewhere(path, form, usize::MAX)?;
@@ -32,7 +32,7 @@ impl Monitor {
         Ok(Success { data, warnings, infos: Vec::new() })
     }
 
-    /// What this gateway is.
+    /// Returns the gateway's build information and start time.
     pub(crate) fn gateway_status(&self) -> String {
         json!({
             "build_information": {
@@ -46,7 +46,7 @@ impl Monitor {
         .to_string()
     }
 
-    /// Deletes all groups, everywhere unless the request is for this node alone.
+    /// Deletes all groups on all nodes, or only on this node with `nodes=local`.
     pub(crate) fn wipe_pushed(&self, path: &str, form: &Form) -> Result<StatusCode, Failure> {
         let keys: Vec<Key> = held(&self.gateway().groups).all.keys().cloned().collect();
         for key in &keys {
@@ -95,7 +95,7 @@ fn shown((key, group): (&Key, &Group)) -> Value {
     Value::Object(fields)
 }
 
-/// The metrics of a family; the parts of a histogram or summary are one.
+/// Converts a family to JSON, combining the series of each histogram or summary into one metric.
 fn metrics(name: &str, family: &Family) -> Vec<Value> {
     let (bound, parts) = match &*family.kind {
         "histogram" => ("le", "buckets"),
