@@ -1,13 +1,14 @@
-//! Bits in a row, and numbers in them as chunks have them.
+//! Bit streams and the number encodings used in chunks.
 
 use crate::chunk::Corrupt;
 
-/// Bytes by which the memory of a chunk grows.
+/// Allocation increment of a chunk's buffer, in bytes.
 const GROWTH: usize = 48;
-/// Widths of a number, each with one more bit set before it; beyond them all 64 bits follow.
+/// Bit widths of the variable-length integer code. Each has one more leading 1 bit than the last,
+/// and larger values use all 64 bits.
 const WIDTHS: [u32; 7] = [3, 6, 9, 12, 18, 25, 56];
 
-/// Which bits of a number differed from the one before it: the next need not say so again.
+/// XOR encoder state: the leading and trailing zero counts, which the next value can reuse.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Window {
     leading: u8,
@@ -15,10 +16,10 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    /// None was written yet.
+    /// The initial state, before any window is written.
     pub const NONE: Window = Window { leading: 0xff, trailing: 0 };
 
-    /// Writes what differs from the number before.
+    /// Writes `value` XORed with the previous value.
     #[inline]
     pub fn put(&mut self, bits: &mut Bits, before: f64, value: f64) {
         let differs = value.to_bits() ^ before.to_bits();
@@ -26,7 +27,7 @@ impl Window {
             bits.put(0, 1);
             return;
         }
-        // Five bits tell how many zeros lead.
+        // The leading zero count is stored in five bits.
         let leading = (differs.leading_zeros() as u8).min(31);
         let trailing = differs.trailing_zeros() as u8;
         let known = self.leading != Window::NONE.leading;
@@ -38,13 +39,13 @@ impl Window {
         }
         (self.leading, self.trailing) = (leading, trailing);
         let width = 64 - leading - trailing;
-        // 64 is written as 0: a width of 0 cannot be.
+        // A width of 64 is stored as 0, since a width of 0 cannot occur.
         let window = u64::from(leading) << 6 | u64::from(width) & 63;
         bits.put(0b11 << 11 | window, 13);
         bits.put(differs >> trailing, u32::from(width));
     }
 
-    /// The next number.
+    /// Reads the value that follows `before`.
     #[inline]
     pub fn get(&mut self, read: &mut Reader<'_>, before: f64) -> Result<f64, Corrupt> {
         if read.get(1)? == 0 {
@@ -68,19 +69,19 @@ impl Window {
 #[derive(Clone, Debug)]
 pub(crate) struct Bits {
     pub bytes: Vec<u8>,
-    /// Bits of the last byte that are not used.
+    /// Unused bits in the last byte.
     free: u8,
 }
 
 impl Bits {
-    /// These bytes are the first.
+    /// Creates a stream that starts with the bytes `head`.
     pub fn begin(head: &[u8]) -> Bits {
         let mut bytes = Vec::with_capacity(32);
         bytes.extend_from_slice(head);
         Bits { bytes, free: 0 }
     }
 
-    /// The lower `count` bits, the highest first; one at least.
+    /// Writes the low `count` bits, most significant first. `count` must be at least 1.
     pub fn put(&mut self, value: u64, count: u32) {
         let (mut value, mut left) = (value << (64 - count), count);
         let free = u32::from(self.free);
@@ -97,7 +98,7 @@ impl Bits {
         }
         let count = left.div_ceil(8) as usize;
         if self.bytes.len() + count > self.bytes.capacity() {
-            // Little by little: most of the head's memory is these.
+            // Grow in small steps, since these buffers make up most of the head's memory.
             self.bytes.reserve_exact(GROWTH);
         }
         self.bytes.extend_from_slice(&value.to_be_bytes()[..count]);
@@ -118,19 +119,19 @@ impl Bits {
 }
 
 impl Bits {
-    /// A number in as many bits as it needs, little ones in few.
+    /// Writes a signed integer in a variable-length code that favours small values.
     pub fn signed(&mut self, value: i64) {
         let fits = |bits: u32| (-(1i64 << (bits - 1)) + 1..=1i64 << (bits - 1)).contains(&value);
         self.of_width(value as u64, fits);
     }
 
-    /// The same, of one that is never below zero.
+    /// Writes an unsigned integer in the same variable-length code.
     pub fn unsigned(&mut self, value: u64) {
         self.of_width(value, |bits| value >> bits == 0);
     }
 
-    /// Exp-Golomb: a number of `width` bits in one bit more, others in about twice the bits
-    /// that they have beyond these. It is below 2^62.
+    /// Writes an Exp-Golomb code. A value that fits in `width` bits takes one extra bit, and each
+    /// further bit costs about two. `value` must be below 2^62.
     pub fn golomb(&mut self, value: u64, width: u32) {
         let beyond = (value >> width) + 1;
         let zeros = beyond.ilog2();
@@ -158,20 +159,20 @@ impl Bits {
     }
 }
 
-/// Reads them again.
+/// A bit stream reader.
 pub(crate) struct Reader<'a> {
     bytes: &'a [u8],
-    /// In bits.
+    /// Position in bits.
     at: usize,
 }
 
 impl<'a> Reader<'a> {
-    /// Begins at a byte.
+    /// Creates a reader at the given byte offset.
     pub fn at(bytes: &'a [u8], byte: usize) -> Reader<'a> {
         Reader { bytes, at: byte * 8 }
     }
 
-    /// The next bits; at most 64.
+    /// Reads `count` bits, at most 64.
     pub fn get(&mut self, count: u32) -> Result<u64, Corrupt> {
         let (byte, shift) = (self.at / 8, (self.at % 8) as u32);
         if count > 0
@@ -184,7 +185,7 @@ impl<'a> Reader<'a> {
         self.get_slowly(count)
     }
 
-    /// Near the end, and over nine bytes.
+    /// Slow path for reads near the end of the data or spanning nine bytes.
     fn get_slowly(&mut self, count: u32) -> Result<u64, Corrupt> {
         let (mut value, mut left) = (0u64, count);
         while left > 0 {
@@ -279,7 +280,7 @@ impl<'a> Reader<'a> {
         self.golomb_slowly(width)
     }
 
-    /// Near the end, and over eight bytes.
+    /// Slow path for codes near the end of the data or spanning more than eight bytes.
     fn golomb_slowly(&mut self, width: u32) -> Result<u64, Corrupt> {
         let mut zeros = 0;
         while self.get(1)? == 0 {

@@ -1,5 +1,5 @@
-//! The blocks of a node: which there are, cutting new ones off the head, compaction and
-//! retention. What is asked while they change sees the old ones or the new one.
+//! Manages a node's blocks: opening, cutting from the head, compaction and retention. A concurrent
+//! query sees either the old blocks or their replacement.
 
 mod event;
 pub(crate) mod pack;
@@ -22,44 +22,45 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use synod_base::Rng;
 use synod_promql::{Labels, Matcher, Series};
 
-/// Linux's number for what the disk cannot read, which has no [`ErrorKind`].
+/// Linux's errno for a disk read error, which has no [`ErrorKind`].
 const EIO: i32 = 5;
 
 pub use event::BlockEvent;
 
-/// Who hears of events.
+/// A callback for block events.
 pub type OnEvent = Box<dyn Fn(BlockEvent) + Send + Sync>;
 
-/// See the file's header.
+/// The set of blocks in one directory.
 pub struct Blocks {
     folder: PathBuf,
     files: Arc<dyn Files>,
     told: OnEvent,
     random: Mutex<Rng>,
-    /// By their times.
+    /// Open blocks, sorted by time.
     open: RwLock<Arc<Vec<Arc<Block>>>>,
-    /// Of which it was told that they have chunks of unknown kinds.
+    /// Blocks already reported as having chunks with an unknown encoding.
     known_other: Mutex<BTreeSet<PathBuf>>,
-    /// Those that cannot be packed.
+    /// Blocks that cannot be packed.
     unpackable: Mutex<BTreeSet<PathBuf>>,
-    /// Those that could not be read when they should become one with others.
+    /// Blocks that could not be read during compaction.
     unreadable: Mutex<BTreeSet<PathBuf>>,
-    /// One changes them at a time.
+    /// Serialises changes to the set.
     changes: Mutex<()>,
     stopping: AtomicBool,
-    /// How many went for their bytes, before the retention's end.
+    /// Number of blocks dropped by the size limit before their retention time.
     cut_short: AtomicU64,
 }
 
 impl Blocks {
-    /// Opens all blocks in this folder, making it if need be. `seed` is for their names.
+    /// Opens all blocks in a directory, creating it if needed. `seed` seeds the random part of new
+    /// block IDs.
     pub fn open(
         folder: &Path,
         files: Arc<dyn Files>,
         seed: u64,
         told: OnEvent,
     ) -> Result<Blocks, Fault> {
-        // Prometheus's tools want to find a log beside blocks; none is one without samples.
+        // Prometheus's tools expect a `wal` directory next to the blocks, and accept an empty one.
         std::fs::create_dir_all(folder.join("wal"))?;
         let blocks = Blocks {
             folder: folder.to_owned(),
@@ -74,7 +75,7 @@ impl Blocks {
             stopping: AtomicBool::new(false),
             cut_short: AtomicU64::new(0),
         };
-        // All at first: some get other names.
+        // List everything first, because some entries are renamed below.
         let entries = std::fs::read_dir(folder)?.map(|entry| Ok(entry?.path()));
         let (paths, mut found) = (entries.collect::<io::Result<Vec<PathBuf>>>()?, Vec::new());
         for path in paths {
@@ -91,7 +92,7 @@ impl Blocks {
             }
         }
         blocks.drop_unpacked(&mut found);
-        // A crash may have come after a block was made of others and before they went.
+        // A crash after a compaction may have left its input blocks behind.
         let (gone, stay): (Vec<_>, Vec<_>) =
             found.iter().cloned().partition(|b| found.iter().any(|other| contains(other, b)));
         gone.iter().for_each(|block| blocks.delete(block.folder()));
@@ -100,32 +101,32 @@ impl Blocks {
         Ok(blocks)
     }
 
-    /// Those that there are, by their times.
+    /// Returns the open blocks, sorted by time.
     pub fn all(&self) -> Arc<Vec<Arc<Block>>> {
         self.open.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The first time that no block holds; `None`: there are no blocks.
+    /// Returns the exclusive end of the latest block, or `None` if there are no blocks.
     pub fn end(&self) -> Option<i64> {
         self.all().iter().map(|b| b.meta().max_time).max()
     }
 
-    /// Where they are.
+    /// Returns the directory that contains the blocks.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// Bytes of all of them.
+    /// Returns the total size of all blocks.
     pub fn bytes(&self) -> u64 {
         self.all().iter().map(|b| b.bytes()).sum()
     }
 
-    /// How many were dropped for their bytes that the retention would keep.
+    /// Returns the number of blocks dropped by the size limit before their retention time.
     pub fn cut_short(&self) -> u64 {
         self.cut_short.load(Ordering::Relaxed)
     }
 
-    /// What is being written is given up, and nothing is begun any more.
+    /// Aborts the current block write and all later ones.
     pub fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
     }
@@ -138,7 +139,8 @@ impl Blocks {
         *open = Arc::new(all);
     }
 
-    /// Tells what became of a leftover. One that stays does no harm: no block has its name.
+    /// Reports the result of deleting a leftover. One that remains is harmless, since its name is
+    /// not a block ID.
     fn cleared(&self, leftover: PathBuf, gone: io::Result<()>) {
         (self.told)(match gone {
             Ok(()) => BlockEvent::Unfinished(leftover),
@@ -146,7 +148,7 @@ impl Blocks {
         });
     }
 
-    /// Damage is set aside; what only now cannot be read stays where it is.
+    /// Moves a corrupt block aside. A block with a possibly transient error stays in place.
     fn not_readable(&self, path: &Path, fault: &Fault) {
         match fault {
             Fault::Io(e) if !matches!(e.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) => {
@@ -162,7 +164,7 @@ impl Blocks {
         }
     }
 
-    /// Takes a block that is damaged, or that the disk has lost, out of those that are asked.
+    /// Removes a block from the queried set if it is corrupt or the disk cannot read it.
     fn set_aside(&self, block: &Arc<Block>, fault: &Fault) {
         let known = self.all().iter().any(|b| Arc::ptr_eq(b, block));
         let lost = match fault {
@@ -180,14 +182,14 @@ impl Blocks {
         let mut name = path.file_name().unwrap_or_default().to_owned();
         name.push(DELETING);
         let going = path.with_file_name(name);
-        // Renamed first: half a block is never taken for one.
+        // Rename first, so that a half-deleted block is never mistaken for a valid one.
         let gone = std::fs::rename(path, &going).and_then(|()| std::fs::remove_dir_all(&going));
         if let Err(e) = gone {
             (self.told)(BlockEvent::Stays(path.to_owned(), e.to_string()));
         }
     }
 
-    /// Where the next block is written, and whether packed.
+    /// Returns the destination for a new block, with a fresh ID.
     fn place(&self, now: i64, packs: bool) -> Place<'_> {
         let mut random = self.random.lock().unwrap_or_else(PoisonError::into_inner);
         let random = u128::from(random.next_u64()) << 64 | u128::from(random.next_u64());
@@ -200,8 +202,8 @@ impl Blocks {
         }
     }
 
-    /// Cuts the oldest block off the head, if it is time. Gives up to when the head's
-    /// samples are in blocks then. On an error the head has all that it had.
+    /// Cuts the oldest block from the head if one is due. Returns the time before which the head's
+    /// samples are now in blocks. On error the head is left with all its samples.
     pub fn cut(&self, head: &RwLock<Head>, now: i64) -> Result<Option<i64>, Fault> {
         let _changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
         let due = head.read().unwrap_or_else(PoisonError::into_inner).due();
@@ -217,9 +219,9 @@ impl Blocks {
         Ok(Some(until))
     }
 
-    /// The blocks that should become one next, and whether that is packed at once. It is if one
-    /// of them is: it would take three times their bytes until then, for which others would be
-    /// dropped. So packed ones wait until all of it is old enough.
+    /// Returns the next blocks to compact, and whether to pack the result immediately. The result
+    /// is packed if any input is, because it would otherwise triple in size and could evict other
+    /// blocks. Packed inputs therefore wait until the whole group is old enough to pack.
     fn next_to_merge(&self, limits: &Limits) -> Option<(Vec<Arc<Block>>, bool)> {
         let (all, until) = (self.all(), limits.packs_until(self.end()?));
         let metas: Vec<_> = all.iter().map(|b| b.meta()).collect();
@@ -234,22 +236,22 @@ impl Blocks {
         Some((group.iter().map(|n| all[*n].clone()).collect(), packs(&group)))
     }
 
-    /// Bytes that [`Blocks::compact`] writes at most, beside what is there; 0: there is nothing
-    /// to be made one.
+    /// Returns an upper bound on the extra disk space that [`Blocks::compact`] needs, or 0 if no
+    /// compaction is due.
     pub fn due_bytes(&self, limits: &Limits) -> u64 {
         let Some((blocks, packs)) = self.next_to_merge(limits) else { return 0 };
         let bytes = |block: &Arc<Block>| {
-            // If it cannot be read, merging will tell.
+            // If the block is unreadable, compaction reports it.
             let plain = block.plain_bytes().unwrap_or(block.bytes());
-            // Both forms are there before the new block has its name.
+            // The plain and packed forms coexist until the final rename.
             plain + if packs { block.bytes() } else { 0 }
         };
         blocks.iter().map(bytes).sum()
     }
 
-    /// Makes one larger block of some, if there are such. Gives whether there were. On an
-    /// error all are as they were; but what was found damaged is set aside, and what cannot be
-    /// read is left alone from then on.
+    /// Runs one compaction, and returns whether one was due. On error the blocks are unchanged,
+    /// except that a corrupt block is moved aside. An unreadable block is excluded from later
+    /// compactions.
     pub fn compact(&self, limits: &Limits, now: i64) -> Result<bool, Fault> {
         let _changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
         let Some((chosen, packs)) = self.next_to_merge(limits) else { return Ok(false) };
@@ -257,7 +259,7 @@ impl Blocks {
             Ok(made) => made,
             Err(Unmerged::Writing(fault)) => return Err(fault),
             Err(Unmerged::Block(number, Fault::Io(e))) => {
-                // It stays by itself until the next start, and holds up no others.
+                // Exclude the block until the next startup, so that it does not hold up the others.
                 let path = chosen[number].folder().to_owned();
                 let mut known = self.unreadable.lock().unwrap_or_else(PoisonError::into_inner);
                 known.insert(path.clone());
@@ -279,8 +281,8 @@ impl Blocks {
         Ok(true)
     }
 
-    /// Drops blocks that are older than the retention, and the oldest while all together
-    /// with `other` bytes take more than they may.
+    /// Applies retention: drops expired blocks, and the oldest blocks while their total size plus
+    /// `other` bytes exceeds the size limit.
     pub fn retire(&self, limits: &Limits, newest: i64, other: u64) {
         let _changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
         let newest = self.end().unwrap_or(newest).max(newest);
@@ -303,8 +305,8 @@ impl Blocks {
         }
     }
 
-    /// What the blocks have of these series in `from..=to`, those of one block after those
-    /// of the one before, `most` samples at most. A damaged block is set aside, and an error.
+    /// Returns the matching series in `from..=to`, one list per block, with at most `most` samples
+    /// in total. A corrupt block is moved aside and fails the query.
     pub fn select(
         &self,
         matchers: &[Matcher],
@@ -336,7 +338,7 @@ impl Blocks {
         }
     }
 
-    /// Adds the labels of series; see [`Head::labels_of`].
+    /// Adds the matching label sets to `found`. See [`Head::labels_of`].
     pub fn labels_of(
         &self,
         sets: &[Vec<Matcher>],
@@ -353,7 +355,8 @@ impl Blocks {
 }
 
 impl Blocks {
-    /// Adds all label names within a time, or all values of a label.
+    /// Adds to `all` the label names, or the values of the label `name`, of the blocks that overlap
+    /// the range.
     pub fn texts(
         &self,
         name: Option<&str>,
@@ -374,7 +377,8 @@ impl Blocks {
     }
 }
 
-/// Whether a block was made of another, or of what that was made of.
+/// Returns whether `block` supersedes `other`, because it was compacted from `other` or from all of
+/// its sources.
 fn contains(block: &Block, other: &Block) -> bool {
     let (all, part) = (&block.meta().compaction, &other.meta().compaction);
     let name = &other.meta().ulid;
@@ -384,8 +388,8 @@ fn contains(block: &Block, other: &Block) -> bool {
             && part.sources.iter().all(|source| all.sources.contains(source))
 }
 
-/// The series of a head and its blocks, `most` samples at most. The head is asked first: what
-/// goes from it to a block meanwhile is then found twice, never missed.
+/// Selects series from the head and the blocks, with at most `most` samples. The head is read
+/// first, so a sample that moves to a block meanwhile is seen twice and never missed.
 pub fn stored(
     head: &RwLock<Head>,
     blocks: Option<&Blocks>,
@@ -403,8 +407,7 @@ pub fn stored(
     Ok(united(parts))
 }
 
-/// Series of several sources as one list, each series once; of samples of one time that of
-/// the first source counts.
+/// Merges series from several sources by label set. For duplicate timestamps the first source wins.
 pub fn united(parts: Vec<Vec<Series>>) -> Vec<Series> {
     let mut parts = parts.into_iter().filter(|part| !part.is_empty());
     let Some(mut all) = parts.next() else { return Vec::new() };

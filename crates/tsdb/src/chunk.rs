@@ -1,45 +1,45 @@
-//! A run of samples in few bits: times as the change of their distance, values as what
-//! differs in their bits (Pelkonen et al., "Gorilla", VLDB'15, section 4.1; the codes are
-//! those of Prometheus's XOR chunks, so that blocks take chunks as they are).
+//! Compressed float chunks: delta-of-delta timestamps and XORed values (Pelkonen et al., "Gorilla",
+//! VLDB'15, section 4.1). The encoding is that of Prometheus's XOR chunks, so chunks go into blocks
+//! unchanged.
 
 use crate::bits::{Bits, Reader, Window};
 use synod_promql::Sample;
 
-/// A chunk that is appended to. The first two bytes of its data count the samples; they are
-/// written when somebody asks for the data, since they are far from where samples go.
+/// An open chunk. The sample count in the first two bytes is filled in only when the data is
+/// requested, since those bytes are far from the append position.
 #[derive(Clone, Debug)]
 pub struct Chunk {
     bits: Bits,
     last: Sample,
     first_at: i64,
-    /// Between the last two.
+    /// Delta between the last two timestamps.
     distance: i64,
     window: Window,
     count: u16,
-    /// So many of its samples are in a file too.
+    /// Number of samples that have also been spilled to a file.
     in_file: u16,
 }
 
-/// A chunk to which nothing more comes.
+/// An immutable chunk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Sealed {
-    /// Its oldest sample's time.
+    /// Timestamp of the first sample.
     pub first: i64,
-    /// Its newest sample's time.
+    /// Timestamp of the last sample.
     pub last: i64,
-    /// Its bytes, as blocks hold them.
+    /// Encoded data, as stored in blocks.
     pub data: Box<[u8]>,
 }
 
-/// The bytes of a chunk end before its samples do.
+/// Error for a truncated or malformed chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Corrupt;
 
-/// Samples that a chunk can count.
+/// Maximum number of samples that the header can represent.
 const COUNT_MAX: usize = u16::MAX as usize;
 
 impl Chunk {
-    /// A chunk with its first sample.
+    /// Creates a chunk with its first sample.
     pub fn new(first: Sample) -> Chunk {
         let mut bits = Bits::begin(&[0, 0]);
         bits.varint(first.at);
@@ -56,58 +56,58 @@ impl Chunk {
         }
     }
 
-    /// How many samples.
+    /// Returns the number of samples.
     pub fn len(&self) -> usize {
         usize::from(self.count)
     }
 
-    /// Never: a chunk is made with a sample.
+    /// Returns `false`, since a chunk always has a sample.
     pub fn is_empty(&self) -> bool {
         false
     }
 
-    /// How many of its samples are in no file yet.
+    /// Returns the number of samples not yet spilled to a file.
     pub(crate) fn unwritten(&self) -> usize {
         self.len() - usize::from(self.in_file)
     }
 
-    /// A file has so many samples of it, if it is the one that begins there.
+    /// Records that `count` samples were spilled, if this chunk starts at `first`.
     pub(crate) fn in_file(&mut self, first: i64, count: usize) {
         if self.first_at == first {
             self.in_file = count as u16;
         }
     }
 
-    /// Its oldest sample's time.
+    /// Returns the timestamp of the first sample.
     pub fn first_at(&self) -> i64 {
         self.first_at
     }
 
-    /// Its newest sample.
+    /// Returns the last sample.
     pub fn last(&self) -> Sample {
         self.last
     }
 
-    /// Its bytes.
+    /// Returns a copy of the encoded data.
     pub fn data(&self) -> Vec<u8> {
         let mut bytes = self.bits.bytes.clone();
         bytes[..2].copy_from_slice(&self.count.to_be_bytes());
         bytes
     }
 
-    /// Bytes of memory that its bytes take.
+    /// Returns the allocated size of the buffer in bytes.
     pub fn capacity(&self) -> usize {
         self.bits.bytes.capacity()
     }
 
-    /// Nothing more will come: gives memory back.
+    /// Makes the chunk immutable and frees its spare capacity.
     pub fn seal(mut self) -> Sealed {
         self.bits.bytes[..2].copy_from_slice(&self.count.to_be_bytes());
         let (first, last) = (self.first_at, self.last.at);
         Sealed { first, last, data: self.bits.bytes.into_boxed_slice() }
     }
 
-    /// Appends a sample later than the last. A chunk counts no more than 65,535.
+    /// Appends a sample, which must be later than the last. A chunk holds at most 65,535 samples.
     pub fn push(&mut self, sample: Sample) {
         debug_assert!(sample.at > self.last.at && self.len() < COUNT_MAX);
         let distance = sample.at.wrapping_sub(self.last.at);
@@ -145,26 +145,26 @@ impl Chunk {
         }
     }
 
-    /// Its samples, in order.
+    /// Decodes the samples in order.
     pub fn samples(&self) -> Result<Vec<Sample>, Corrupt> {
         samples(&self.data())
     }
 }
 
-/// Samples that the bytes of a chunk say they hold.
+/// Returns the sample count from a chunk's header.
 pub fn count(data: &[u8]) -> usize {
     data.first_chunk().map_or(0, |count| usize::from(u16::from_be_bytes(*count)))
 }
 
-/// The samples of a chunk's bytes.
+/// Decodes the samples of an encoded chunk.
 pub fn samples(data: &[u8]) -> Result<Vec<Sample>, Corrupt> {
-    // A sample takes two bits at least.
+    // A sample takes at least two bits.
     let mut all = Vec::with_capacity(count(data).min(data.len() * 4));
     each(data, |sample| all.push(sample))?;
     Ok(all)
 }
 
-/// Hands out the samples of a chunk's bytes, in the order in which they went in.
+/// Calls `take` with each sample of an encoded chunk, in order.
 pub fn each(data: &[u8], mut take: impl FnMut(Sample)) -> Result<(), Corrupt> {
     let count = count(data);
     if count == 0 {

@@ -1,15 +1,15 @@
-//! The bytes of files of full chunks. Each says what it is: a file can be read without the
-//! life that wrote it, and no further than it is whole.
+//! Format of the spill files that hold the head's full chunks. A file is self-describing, so a
+//! later process can read it, up to the first damaged record.
 //!
-//! A file begins with [`MAGIC`]. Each record is the length of its body and the body's CRC-32C
-//! (four bytes each, the lowest first), and the body:
-//! - 1, slot, life, count, (name, value)…: the labels of the series that has this slot and
-//!   life in all of the file;
-//! - 2, slot, life, first time, last time, bytes: a chunk of numbers of such a series, with all
-//!   that it took in order between these times;
-//! - 3, the same: one that is not to be brought back
+//! A file starts with [`MAGIC`]. Each record has the body's length and CRC-32C (four bytes each,
+//! little-endian), followed by one of these bodies:
+//! - 1, slot, generation, count, (name, value)…: the labels of the series with this slot and
+//!   generation, valid for the whole file.
+//! - 2, slot, generation, first timestamp, last timestamp, data: a float chunk with all in-order
+//!   samples of the series in that range.
+//! - 3, the same fields as 2: a chunk that must not be used for recovery.
 //!
-//! with numbers and times (zigzag) as varints, texts with their length before.
+//! Integers and (zigzag) timestamps are varints. Strings are length-prefixed.
 
 use crate::head::SeriesId;
 use crate::varint::{put_zigzag, unzigzag, varint};
@@ -18,27 +18,27 @@ use synod_base::codec::{put_bytes, put_varint};
 use synod_base::crc32c;
 use synod_promql::Labels;
 
-/// What a file begins with.
+/// File header.
 pub(crate) const MAGIC: &[u8; 8] = b"SYNCHNK1";
 const NAME: u8 = 1;
 const CHUNK: u8 = 2;
 const ASIDE: u8 = 3;
-/// Bytes before a record's body.
+/// Size of a record's length and checksum.
 const FRAME: usize = 8;
-/// No body is longer.
+/// Maximum size of a record body.
 pub(crate) const BODY_MAX: usize = 1 << 20;
 
-/// A series, within one file.
+/// Slot and generation, which identify a series within one file.
 pub(crate) type Key = (u64, u64);
 
-/// A record.
+/// A parsed record. Ranges index the record's bytes.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Record {
-    /// The labels are at these bytes of the record, as the log has them.
+    /// The labels of a series, encoded as in the log.
     Name { key: Key, labels: Range<usize> },
-    /// The chunk's bytes are these of the record.
+    /// A chunk that can be used for recovery.
     Chunk { key: Key, first: i64, last: i64, data: Range<usize> },
-    /// A chunk that is not to be brought back.
+    /// A chunk that must not be used for recovery.
     Aside { data: Range<usize> },
 }
 
@@ -57,7 +57,7 @@ fn put_key(out: &mut Vec<u8>, id: SeriesId) {
     put_varint(out, id.life());
 }
 
-/// The labels of a series, as records of the log have them too.
+/// Encodes labels. The log uses the same encoding.
 pub(crate) fn put_labels(out: &mut Vec<u8>, labels: &Labels) {
     put_varint(out, labels.len() as u64);
     for (name, value) in labels.iter() {
@@ -66,7 +66,7 @@ pub(crate) fn put_labels(out: &mut Vec<u8>, labels: &Labels) {
     }
 }
 
-/// Adds the name of a series.
+/// Appends a record with the labels of a series.
 pub(crate) fn put_name(out: &mut Vec<u8>, id: SeriesId, labels: &Labels) {
     framed(out, |out| {
         out.push(NAME);
@@ -75,7 +75,7 @@ pub(crate) fn put_name(out: &mut Vec<u8>, id: SeriesId, labels: &Labels) {
     });
 }
 
-/// Adds a chunk; gives where its record is.
+/// Appends a chunk record and returns its range in `out`.
 pub(crate) fn put_chunk(
     out: &mut Vec<u8>,
     id: SeriesId,
@@ -92,14 +92,14 @@ pub(crate) fn put_chunk(
     })
 }
 
-/// How long the record is that begins here; `None`: it is none, or more bytes must be there
-/// to say.
+/// Returns the length of the record at the start of `bytes`, or `None` if the length is invalid or
+/// incomplete.
 pub(crate) fn length(bytes: &[u8]) -> Option<usize> {
     let len = u32::from_le_bytes(*bytes.first_chunk()?) as usize;
     (1..=BODY_MAX).contains(&len).then_some(FRAME + len)
 }
 
-/// The record that these bytes are, if they are a whole one.
+/// Parses `bytes` as exactly one intact record.
 pub(crate) fn read(bytes: &[u8]) -> Option<Record> {
     let sum = u32::from_le_bytes(*bytes.get(4..)?.first_chunk()?);
     if length(bytes) != Some(bytes.len()) || crc32c(&bytes[FRAME..]) != sum {

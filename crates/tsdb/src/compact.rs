@@ -1,4 +1,5 @@
-//! Blocks become larger ones: fewer to ask, and labels stand in fewer indices.
+//! Compaction merges blocks into larger ones, so that queries read fewer blocks and labels are
+//! repeated in fewer indexes.
 
 use crate::block::bytes::Fault;
 use crate::block::index::SeriesEntry;
@@ -9,21 +10,20 @@ use crate::limits::Limits;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Each size of blocks is so many times the one before.
+/// Ratio between the time ranges of successive compaction levels.
 const GROWTH: i64 = 3;
-/// No block spans more, ms.
+/// Maximum time range of a block, in milliseconds.
 const SPAN_MAX: i64 = 31 * 86_400_000;
 
-/// The spans of blocks, the smallest first.
+/// Returns the block time ranges, smallest first.
 pub(crate) fn spans(limits: &Limits) -> Vec<i64> {
     let most = (limits.retention / 10).min(SPAN_MAX).max(limits.block_range);
     let grown = |span: &i64| span.checked_mul(GROWTH);
     std::iter::successors(Some(limits.block_range), grown).take_while(|s| *s <= most).collect()
 }
 
-/// Which blocks should become one: those that overlap; or the oldest that fill a span of
-/// the next size, or that will not fill it any more. `metas` by their times; `may` says
-/// whether it can be done with these now.
+/// Chooses the blocks to compact: overlapping blocks first, otherwise the oldest group that fills a
+/// larger range or can no longer grow. `metas` must be sorted by time, and `may` can veto a group.
 pub(crate) fn plan(
     metas: &[&Meta],
     spans: &[i64],
@@ -43,7 +43,7 @@ pub(crate) fn plan(
     if group.len() > 1 && may(&group) {
         return Some(group);
     }
-    // The newest stays: what comes late is likely to belong to it.
+    // Exclude the newest block, since out-of-order samples probably belong to it.
     let (newest, older) = metas.split_last()?;
     for span in spans.iter().skip(1) {
         let place = |meta: &Meta| meta.min_time.div_euclid(*span);
@@ -64,32 +64,32 @@ pub(crate) fn plan(
     None
 }
 
-/// Why blocks did not become one.
+/// A compaction error.
 #[derive(Debug)]
 pub(crate) enum Unmerged {
-    /// This one cannot be read.
+    /// The input block at this index cannot be read.
     Block(usize, Fault),
-    /// The new one cannot be written.
+    /// The output block cannot be written.
     Writing(Fault),
 }
 
-/// A block that is read series by series.
+/// A cursor over the series of an input block.
 struct Next<'a> {
     contents: Contents<'a>,
-    /// Which of its symbols is which of all.
+    /// Maps the block's symbols to the merged symbol table.
     symbols: Vec<u32>,
     series: Option<NextSeries>,
 }
 
 struct NextSeries {
-    /// In the symbols of all.
+    /// Labels as references into the merged symbol table.
     labels: Vec<(u32, u32)>,
     number: u32,
     entry: SeriesEntry,
 }
 
 impl Next<'_> {
-    /// Goes on to the one behind `before`.
+    /// Advances to the next series, which must sort after `before`.
     fn advance(&mut self, before: &[(u32, u32)]) -> Result<(), Fault> {
         let symbols = &self.symbols;
         let of = |symbol: u32| symbols.get(symbol as usize).copied();
@@ -110,8 +110,8 @@ impl Next<'_> {
     }
 }
 
-/// Writes a block of what these have; of samples of one time that of the first of them counts.
-/// Gives its folder; `None`: all that they had is deleted.
+/// Merges `blocks` into a new block. For duplicate timestamps the first block wins. Returns the new
+/// directory, or `None` if all samples were deleted.
 pub(crate) fn merge(blocks: &[Arc<Block>], place: Place<'_>) -> Result<Option<PathBuf>, Unmerged> {
     let symbols = symbols_of(blocks).map_err(|(number, fault)| Unmerged::Block(number, fault))?;
     let mut all = Vec::new();

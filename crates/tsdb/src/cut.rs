@@ -1,5 +1,5 @@
-//! Cutting blocks off the head. The head is locked for no longer than it takes to look at
-//! some thousand series, or to copy the chunks of some hundred.
+//! Cuts blocks from the head. The head is locked only long enough to scan a few thousand series or
+//! copy the chunks of a few hundred.
 
 use crate::block::bytes::{Fault, damaged};
 use crate::block::chunks::XOR;
@@ -13,9 +13,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// Series that are looked at under one lock.
+/// Number of series scanned per lock acquisition.
 const LOOK: usize = 4_096;
-/// Series whose chunks are copied under one lock.
+/// Number of series copied per lock acquisition.
 const COPY: usize = 256;
 
 fn read(head: &RwLock<Head>) -> RwLockReadGuard<'_, Head> {
@@ -26,18 +26,19 @@ fn write(head: &RwLock<Head>) -> RwLockWriteGuard<'_, Head> {
     head.write().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The series of a head with samples before a time, in the order of their labels.
+/// The head's series with samples before `until`, sorted by labels within each block.
 pub(crate) struct Picked {
     until: i64,
     range: i64,
     series: Vec<(SeriesId, Box<[PairId]>)>,
     texts: HashMap<PairId, (Arc<str>, Arc<str>)>,
-    /// Where blocks begin, and which of the series go into them.
+    /// For each block's start time, the indices of its series.
     blocks: BTreeMap<i64, Vec<u32>>,
 }
 
 impl Picked {
-    /// From now on the head takes nothing older than `until` but late samples.
+    /// Selects the series to cut. From now on the head accepts samples before `until` only as
+    /// out-of-order samples.
     pub fn new(head: &RwLock<Head>, until: i64) -> Picked {
         write(head).raise_floor(until);
         let range = read(head).limits().block_range;
@@ -69,7 +70,7 @@ impl Picked {
         picked
     }
 
-    /// Where the blocks begin that a series goes into.
+    /// Returns the start times of the blocks that a series contributes to.
     fn begins(&self, entry: &mut Entry) -> BTreeSet<i64> {
         let begin = |at: i64| at.div_euclid(self.range).saturating_mul(self.range);
         let sealed = entry.sealed.iter().map(|c| c.first);
@@ -100,12 +101,12 @@ impl Picked {
         }
     }
 
-    /// Where the blocks begin, oldest first.
+    /// Returns the blocks' start times, oldest first.
     pub fn blocks(&self) -> Vec<i64> {
         self.blocks.keys().copied().collect()
     }
 
-    /// Writes the block that begins there. Gives its folder; `None`: nothing is in it.
+    /// Writes the block that starts at `begin`. Returns its directory, or `None` if it is empty.
     pub fn write(
         &self,
         head: &RwLock<Head>,
@@ -146,13 +147,13 @@ impl Picked {
         writer.finish((begin, end), made)
     }
 
-    /// All blocks are written: the head forgets what is in them.
+    /// Drops the cut samples from the head. Call this after all blocks are written.
     pub fn forget(&self, head: &RwLock<Head>) {
         trim(head, self.until, true);
     }
 }
 
-/// Drops what is older than `until` from a head, a part at a time; see [`Head::trim`].
+/// Drops samples before `until` from the head, in batches. See [`Head::trim`].
 pub fn trim(head: &RwLock<Head>, until: i64, written: bool) -> usize {
     let (mut at, mut end, mut gone) = (0, 1, 0);
     while at < end {
@@ -164,7 +165,7 @@ pub fn trim(head: &RwLock<Head>, until: i64, written: bool) -> usize {
     gone
 }
 
-/// What a series has in `from..to` and the cut writes.
+/// Copies the data of a series in `from..to` that belongs to the current cut.
 fn of_cut(entry: &Entry, from: i64, to: i64) -> Result<Copied, Fault> {
     let within = |c: &&Held| c.first >= from && c.last < to;
     let mut chunks: Vec<Held> = entry.sealed.iter().filter(within).cloned().collect();
@@ -178,7 +179,8 @@ fn of_cut(entry: &Entry, from: i64, to: i64) -> Result<Copied, Fault> {
     }
 }
 
-/// As it goes into a block: chunks as they are, unless late samples belong between.
+/// Converts copied data to block chunks, re-encoding only if out-of-order samples must be merged
+/// in.
 fn chunks(mut copied: Copied, range: i64) -> Result<Vec<ChunkData>, Fault> {
     let native = std::mem::take(&mut copied.native);
     let mut buffer = Vec::new();

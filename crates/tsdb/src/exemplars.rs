@@ -1,20 +1,19 @@
-//! Exemplars: examples of what was counted, with labels of their own (a trace, say). The
-//! newest of all series, so many and no more.
+//! Exemplar storage: a fixed-size ring of the most recent exemplars across all series.
 
 use std::collections::{BTreeMap, VecDeque};
 use synod_promql::{Labels, Matcher, all_take};
 
-/// Characters of an exemplar's labels, at most (OpenMetrics has this limit).
+/// Maximum total length of an exemplar's labels in characters, as in OpenMetrics.
 pub const EXEMPLAR_CHARS_MAX: usize = 128;
 
-/// See the file's header.
+/// An example observation with its own labels, such as a trace ID.
 #[derive(Clone, Debug)]
 pub struct Exemplar {
-    /// Its own labels.
+    /// The exemplar's labels, separate from those of the series.
     pub labels: Labels,
-    /// The value that was counted.
+    /// The observed value.
     pub value: f64,
-    /// When, ms.
+    /// Timestamp in milliseconds.
     pub at: i64,
 }
 
@@ -25,7 +24,7 @@ impl PartialEq for Exemplar {
     }
 }
 
-/// Why one was not taken.
+/// The reason an exemplar was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NoExemplar {
     /// Its labels are too long.
@@ -50,24 +49,24 @@ impl std::fmt::Display for NoExemplar {
 
 impl std::error::Error for NoExemplar {}
 
-/// The newest exemplars.
+/// A ring buffer of recent exemplars.
 #[derive(Debug)]
 pub struct Exemplars {
     most: usize,
-    /// In the order in which they came.
+    /// Exemplars in arrival order.
     ring: VecDeque<(Labels, Exemplar)>,
-    /// The newest of each series in the ring.
+    /// The newest exemplar of each series in the ring.
     newest: BTreeMap<Labels, Exemplar>,
 }
 
 impl Exemplars {
-    /// None yet; there will be `most` at most.
+    /// Creates an empty store with a capacity of `most`.
     pub fn new(most: usize) -> Exemplars {
         Exemplars { most, ring: VecDeque::new(), newest: BTreeMap::new() }
     }
 
-    /// Takes one of a series; gives whether it is new. The same one again is taken as done:
-    /// pages show it until there is another.
+    /// Adds an exemplar and returns whether it is new. Repeating the latest exemplar is not an
+    /// error, since targets expose it until it is replaced.
     pub fn add(&mut self, series: &Labels, exemplar: Exemplar) -> Result<bool, NoExemplar> {
         let chars = exemplar.labels.iter().map(|(n, v)| n.chars().count() + v.chars().count());
         if chars.sum::<usize>() > EXEMPLAR_CHARS_MAX {
@@ -92,8 +91,8 @@ impl Exemplars {
         Ok(true)
     }
 
-    /// Those of `from..=to` of series that all matchers of one of the sets take, by series,
-    /// oldest first.
+    /// Returns the exemplars in `from..=to` of series that match any of the matcher sets, grouped
+    /// by series and oldest first.
     pub fn select(
         &self,
         sets: &[Vec<Matcher>],
@@ -110,12 +109,12 @@ impl Exemplars {
         found.into_iter().map(|(series, all)| (series.clone(), all)).collect()
     }
 
-    /// How many there are.
+    /// Returns the number of stored exemplars.
     pub fn len(&self) -> usize {
         self.ring.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether the store is empty.
     pub fn is_empty(&self) -> bool {
         self.ring.is_empty()
     }

@@ -1,7 +1,7 @@
-//! Full chunks in files that earlier lives left. The log decides what counts: a chunk is taken
-//! for the log's samples only if the log comes to its first sample just behind the chunk
-//! before, and its value is the same. From the first one on that does not fit, all of a
-//! series comes from the log.
+//! Recovery of chunks spilled by earlier runs. The log is authoritative: a spilled chunk replaces
+//! the log's samples only if the log's next sample after the previous chunk matches the chunk's
+//! first timestamp and value. After the first mismatch, the rest of the series is replayed from the
+//! log.
 
 use crate::chunk_file::{BODY_MAX, Key, MAGIC, Record, length, read};
 use crate::held::Held;
@@ -13,11 +13,11 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// What the names of such files end with; before it stand where the block begins that the
-/// chunks go into, and a number that no other life has.
+/// Suffix of spill files. The name before it is the start time of the chunks' block and a unique
+/// run number.
 const ENDING: &str = ".chunks";
 
-/// The name of a file.
+/// Returns the name of the spill file for a block start time and run number.
 pub(crate) fn file_name(begin: i64, life: u64) -> String {
     format!("{begin}_{life}{ENDING}")
 }
@@ -28,65 +28,66 @@ fn parse_name(path: &Path) -> Option<(u64, i64)> {
     Some((life.parse().ok()?, begin.parse().ok()?))
 }
 
-/// A file of an earlier life.
+/// A spill file from an earlier run.
 #[derive(Debug)]
 pub(crate) struct OldFile {
-    /// Where the block begins that its chunks go into.
+    /// Start time of the block that its chunks belong to.
     pub begin: i64,
     pub path: PathBuf,
     pub file: Arc<File>,
     pub len: u64,
-    /// Chunks in it that the log should know, and that it did not.
+    /// Number of its chunks that the log has not confirmed.
     unknown: usize,
 }
 
-/// A chunk in a file.
+/// The location of a spilled chunk.
 #[derive(Clone, Debug)]
 struct Left {
     series: u32,
     first: i64,
     last: i64,
-    /// The bits of its first value.
+    /// Bit pattern of the first value.
     value: u64,
     file: u32,
     at: u32,
     len: u32,
 }
 
-/// See the file's header.
+/// An index of the chunks spilled by earlier runs.
 #[derive(Debug, Default)]
 pub(crate) struct Found {
     files: Vec<OldFile>,
-    /// The labels of the series, one behind the other, and where each begins and ends.
+    /// Concatenated encoded labels. `names` has the range of each series.
     text: Vec<u8>,
     names: Vec<Range<usize>>,
     by_name: HashTable<u32>,
     hasher: DefaultHashBuilder,
-    /// By series and time, once they are [`Found::sort`]ed.
+    /// Chunks, ordered by series and time after [`Found::sort`].
     left: Vec<Left>,
-    /// By series: its chunks.
+    /// For each series, its range in `left`.
     of: Vec<Range<u32>>,
-    /// What cannot be read.
+    /// Descriptions of unreadable data.
     pub damage: Vec<String>,
 }
 
-/// Which of a series' samples are in chunks of files.
+/// Tracks which samples of a series are covered by spilled chunks.
 #[derive(Clone, Debug)]
 pub(crate) struct Cover {
-    /// Up to when.
+    /// Last covered timestamp.
     pub to: i64,
-    /// The first chunk, the one behind those that hold something of the log, and the end.
+    /// Indices of the series' chunks: `begin..next` are confirmed by the log, and `next..end` are
+    /// not yet.
     begin: u32,
     next: u32,
     end: u32,
 }
 
 impl Cover {
-    /// Of a series that is in no file.
+    /// The cover of a series without spilled chunks.
     pub const NONE: Cover = Cover { to: i64::MIN, begin: 0, next: 0, end: 0 };
 
-    /// Whether a sample behind those that are covered is in a chunk of a file. If not, none
-    /// that follows is.
+    /// Returns whether a sample past the covered range starts the next spilled chunk, and extends
+    /// the cover if so. After a mismatch no later sample is covered.
     pub fn goes_on(&mut self, found: &Found, at: i64, value: u64) -> bool {
         if self.next == self.end {
             return false;
@@ -103,15 +104,15 @@ impl Cover {
 }
 
 impl Found {
-    /// Reads all files in a folder; and gives a number for the life that begins. Damage is
-    /// no error: what is behind it in its file comes from the log.
+    /// Reads all spill files in a directory, and returns the number of the new run. Corruption is
+    /// not an error: the rest of the file's samples are replayed from the log.
     pub fn read(folder: &Path) -> io::Result<(Found, u64)> {
         let (mut paths, mut found) = (Vec::new(), Found::default());
         for entry in std::fs::read_dir(folder)? {
             let path = entry?.path();
             match parse_name(&path) {
                 Some((life, begin)) => paths.push((life, begin, path)),
-                // Of a version that made the folder anew.
+                // Left by an older version, which recreated the directory at startup.
                 None => std::fs::remove_file(&path)?,
             }
         }
@@ -131,13 +132,13 @@ impl Found {
         Ok((found, life))
     }
 
-    /// Nothing, since a folder could not be read.
+    /// Returns an empty index that records why the directory was unreadable.
     pub fn unreadable(folder: &Path, why: &io::Error) -> Found {
         let damage = vec![format!("{} cannot be read and is made anew: {why}", folder.display())];
         Found { damage, ..Found::default() }
     }
 
-    /// Gives how many bytes of the file could be read.
+    /// Indexes one file and returns the length of its readable prefix.
     fn read_file(&mut self, number: u32, file: &File) -> io::Result<u64> {
         let mut file = file;
         let (mut buffer, mut begin, mut at) = (Vec::new(), 0, 0);
@@ -180,7 +181,7 @@ impl Found {
             }
             (begin, at) = (begin + len, at + len as u64);
         }
-        // One without a name is of a life that ended before it wrote it.
+        // Skip chunks whose labels are missing because the run ended before writing them.
         let named = chunks.into_iter().filter_map(|(key, chunk)| {
             series.get(&key).map(|series| Left { series: *series, ..chunk })
         });
@@ -206,9 +207,9 @@ impl Found {
         number
     }
 
-    /// Forgets what is older than `floor`, and puts each series' chunks in order. Of those
-    /// of one beginning the longest counts (a chunk is written several times while it
-    /// grows), of others that overlap the earlier.
+    /// Drops chunks before `floor` and sorts each series' chunks. Of chunks with the same start,
+    /// the longest wins, since an open chunk is spilled repeatedly as it grows. Of other
+    /// overlapping chunks, the earlier wins.
     pub fn sort(&mut self, floor: i64) {
         let mut left = std::mem::take(&mut self.left);
         left.retain(|chunk| chunk.last >= floor);
@@ -224,19 +225,19 @@ impl Found {
         self.left = left;
     }
 
-    /// The chunks of a series with these labels, as the log has them.
+    /// Returns the initial cover for a series. `name` is its labels, encoded as in the log.
     pub fn cover(&self, name: &[u8]) -> Cover {
         let Some(series) = self.find(name) else { return Cover::NONE };
         let Range { start, end } = self.of[series as usize].clone();
         Cover { begin: start, next: start, end, ..Cover::NONE }
     }
 
-    /// Whether there is nothing.
+    /// Returns whether there are no chunks.
     pub fn is_empty(&self) -> bool {
         self.left.is_empty()
     }
 
-    /// The chunks of which the log knew, oldest first.
+    /// Returns the chunks that the log confirmed, oldest first.
     pub fn known(&mut self, cover: &Cover) -> Vec<Held> {
         let mut known = Vec::with_capacity((cover.next - cover.begin) as usize);
         for chunk in &self.left[cover.begin as usize..cover.next as usize] {
@@ -248,14 +249,15 @@ impl Found {
         known
     }
 
-    /// The files, those first of which the log knew all, then the others: something else may
-    /// take the place of what is in them, so no later life is to find them.
+    /// Splits the files into those that the log fully confirmed and the rest. No later run may read
+    /// the rest, because other samples may take the place of their contents.
     pub fn into_files(self) -> (Vec<OldFile>, Vec<OldFile>) {
         self.files.into_iter().partition(|file| file.unknown == 0)
     }
 }
 
-/// The bits of the first value of a chunk's bytes: behind their count and the first time.
+/// Returns the bit pattern of a chunk's first value, which follows the count and the first
+/// timestamp.
 fn first_value(data: &[u8]) -> Option<u64> {
     let rest = data.get(2..)?;
     let value = rest.get(rest.iter().position(|byte| *byte < 0x80)? + 1..)?;

@@ -1,4 +1,4 @@
-//! The series in memory.
+//! The head: the in-memory series.
 
 use crate::block::bytes::Fault;
 use crate::chunk::Chunk;
@@ -14,12 +14,13 @@ use std::hash::BuildHasher;
 use std::ops::Range;
 use synod_promql::{Labels, Matcher, Sample, Series};
 
-/// Samples of a chunk, at most.
+/// Maximum number of samples per chunk.
 const CHUNK_SAMPLES: usize = 240;
-/// What an empty head has as its newest sample's time, and an uncut one as its floor.
+/// Sentinel for the newest timestamp of an empty head, and for the floor of a head that was never
+/// cut.
 const NEVER: i64 = i64::MIN / 4;
 
-/// A series of a head, for as long as it lives there.
+/// A handle to a series, valid while the series is in the head.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub struct SeriesId {
     slot: u32,
@@ -27,102 +28,104 @@ pub struct SeriesId {
 }
 
 impl SeriesId {
-    /// As the log writes it: one of a later life is named before it is used.
+    /// Returns the slot number, which the log uses as the series reference. A reused slot is
+    /// redefined in the log before use.
     pub(crate) fn number(self) -> u64 {
         u64::from(self.slot)
     }
 
-    /// How many series had its number before it.
+    /// Returns the generation: the number of earlier series that used this slot.
     pub(crate) fn life(self) -> u64 {
         u64::from(self.life)
     }
 
-    /// In a head that replays: where the series is of a part's; see [`Head::adopt`].
+    /// Maps an ID in a replay shard to the ID in the full head. See [`Head::adopt`].
     pub(crate) fn of_part(self, (shard, shards): (usize, usize)) -> SeriesId {
         SeriesId { slot: (self.slot as usize * shards + shard) as u32, life: 0 }
     }
 
-    /// The other way round.
+    /// Maps an ID in the full head to the ID in its replay shard.
     pub(crate) fn in_part(self, (_, shards): (usize, usize)) -> SeriesId {
         SeriesId { slot: (self.slot as usize / shards) as u32, life: 0 }
     }
 }
 
-/// How a sample was taken.
+/// The outcome of a successful append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Taken {
-    /// It is its series' newest.
+    /// The sample is the newest of its series.
     InOrder,
-    /// It is older than the series' newest.
+    /// The sample was accepted out of order.
     Late,
-    /// It was there already.
+    /// The sample is an exact duplicate and was ignored.
     Again,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Entry {
     pub pairs: Box<[PairId]>,
-    /// What is appended to.
+    /// The chunk being appended to.
     pub open: Option<Chunk>,
-    /// Oldest first.
+    /// Full chunks, oldest first.
     pub sealed: Vec<Held>,
     pub late: Option<Box<Late>>,
-    /// Its histograms, if it has had any.
+    /// Native histograms, if the series has had any.
     pub native: Option<Box<Native>>,
 }
 
 #[derive(Debug, Default)]
 struct Slot {
-    /// How many series were here before.
+    /// Generation: the number of earlier series that used this slot.
     life: u32,
-    /// How often the series was given out while it had no sample; see [`Head::release`].
+    /// Reference count while the series has no samples. See [`Head::release`].
     given: u32,
     entry: Option<Box<Entry>>,
 }
 
-/// What a head holds.
+/// Statistics of a head.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Stats {
-    /// Series.
+    /// Number of series.
     pub series: usize,
-    /// Pairs of a label's name and value.
+    /// Number of distinct label pairs.
     pub pairs: usize,
-    /// Chunks.
+    /// Number of chunks.
     pub chunks: usize,
-    /// Bytes of chunks.
+    /// Memory used by chunks, in bytes.
     pub chunk_bytes: usize,
-    /// Oldest sample's time; 0 if there is none.
+    /// Timestamp of the oldest sample, or 0 if there is none.
     pub oldest: i64,
-    /// Newest sample's time; 0 if there is none.
+    /// Timestamp of the newest sample, or 0 if there is none.
     pub newest: i64,
 }
 
-/// See the file's header. One owner appends; readers share it by a lock of its owner.
+/// The in-memory series and their label index. The owner appends, and provides the lock for sharing
+/// with readers.
 #[derive(Debug)]
 pub struct Head {
     limits: Limits,
     slots: Vec<Slot>,
     free: Vec<u32>,
-    /// By the labels' hash.
+    /// Slot numbers by label hash.
     known: HashTable<u32>,
     hasher: DefaultHashBuilder,
     pub(crate) index: Index,
     newest: i64,
-    /// Of the samples in order, or earlier.
+    /// Lower bound on the timestamps of in-order samples.
     oldest: i64,
-    /// What is older is in blocks, or is being written to one.
+    /// Samples before this time are in blocks or being written to one.
     floor: i64,
-    /// In order, what is older than the newest by more is not taken.
+    /// Maximum age of an in-order sample relative to `newest`.
     span: i64,
-    /// Chunks in order; bytes of memory that they and late samples take.
+    /// Number of in-order chunks. `chunk_bytes` is their memory plus that of out-of-order samples.
     chunks: usize,
     chunk_bytes: usize,
-    /// Times of which it is known that one block holds them all.
+    /// Cached time range of one block.
     range: Range<i64>,
 }
 
 impl Head {
-    /// An empty one.
+    /// Creates an empty head.
     pub fn new(limits: Limits) -> Head {
         Head {
             limits,
@@ -150,7 +153,7 @@ impl Head {
         self.hasher.hash_one(labels)
     }
 
-    /// The series with these labels, if there is one.
+    /// Looks up the series with these labels.
     pub fn find(&self, labels: &Labels) -> Option<SeriesId> {
         self.find_hashed(self.hash(labels), labels)
     }
@@ -164,8 +167,8 @@ impl Head {
         Some(SeriesId { slot: number, life: self.slots[number as usize].life })
     }
 
-    /// The series with these labels; a new one if need be. Whoever may have no sample for it gives
-    /// it back by [`Head::release`].
+    /// Returns the series with these labels, creating it if needed. A caller that might not append
+    /// a sample must call [`Head::release`].
     pub fn series(&mut self, labels: &Labels) -> Result<SeriesId, Refused> {
         let hash = self.hash(labels);
         if let Some(id) = self.find_hashed(hash, labels) {
@@ -200,13 +203,15 @@ impl Head {
         Ok(SeriesId { slot: number, life })
     }
 
-    /// An empty one for series without labels, to be adopted; see [`Head::unnamed`]. All
-    /// that it gets was taken once: one series may be far ahead of the next.
+    /// Creates an empty replay shard, whose series have no labels. See [`Head::unnamed`]. It has no
+    /// age limit, since its samples were already accepted once and one series may be far ahead of
+    /// another.
     pub(crate) fn part(limits: Limits, floor: i64) -> Head {
         Head { floor, span: -NEVER, ..Head::new(limits) }
     }
 
-    /// A series without labels, by its number: one that only [`Head::adopt`] makes whole.
+    /// Returns the unlabelled series in slot `number`, creating it if needed. It gets its labels in
+    /// [`Head::adopt`].
     pub(crate) fn unnamed(&mut self, number: u32) -> SeriesId {
         let number_at = number as usize;
         if number_at >= self.slots.len() {
@@ -216,8 +221,8 @@ impl Head {
         SeriesId { slot: number, life: 0 }
     }
 
-    /// Takes over what a head of series without labels holds; `place` says where each of
-    /// them is here. This one has no samples of theirs.
+    /// Moves the samples of a replay shard into this head. `place` maps the shard's slots to this
+    /// head's, whose series must have no samples yet.
     pub(crate) fn adopt(&mut self, other: Head, place: impl Fn(usize) -> usize) {
         for (number, slot) in other.slots.into_iter().enumerate() {
             let mine = self.slots.get_mut(place(number)).and_then(|slot| slot.entry.as_mut());
@@ -232,7 +237,7 @@ impl Head {
         self.chunk_bytes += other.chunk_bytes;
     }
 
-    /// What a series has begins with these chunks of files: they are older than the rest.
+    /// Prepends spilled chunks to a series. They must be older than its other chunks.
     pub(crate) fn begin_with(&mut self, slot: usize, chunks: Vec<Held>) {
         let entry = self.slots.get_mut(slot).and_then(|slot| slot.entry.as_deref_mut());
         let (Some(entry), Some(first), Some(last)) = (entry, chunks.first(), chunks.last()) else {
@@ -253,7 +258,7 @@ impl Head {
             self.chunk_bytes -= entry.before_number(sample.at)?;
         }
         let Some(chunk) = &mut entry.open else {
-            // Another life's chunk may be the newest.
+            // The newest chunk may have been recovered from an earlier run.
             let before = entry.sealed.last().filter(|c| c.last >= sample.at);
             if let Some(before) = before.filter(|c| c.last == sample.at) {
                 return match before.ends_with(sample) {
@@ -287,7 +292,7 @@ impl Head {
             let begin = self.limits.block_of(sample.at);
             self.range = begin..begin.saturating_add(self.limits.block_range);
         }
-        // A chunk goes into one block.
+        // A chunk must not cross a block boundary.
         if chunk.len() < CHUNK_SAMPLES && chunk.first_at() >= self.range.start {
             let before = chunk.capacity();
             chunk.push(sample);
@@ -310,7 +315,7 @@ impl Head {
         Ok(Taken::InOrder)
     }
 
-    /// Appends a sample to those out of order, if the window allows it.
+    /// Appends an out-of-order sample if it is within the out-of-order window.
     fn append_late(
         &mut self,
         id: SeriesId,
@@ -327,7 +332,7 @@ impl Head {
         }
     }
 
-    /// Appends a sample to those out of order.
+    /// Appends an out-of-order sample without checking the window.
     pub(crate) fn put_late(&mut self, id: SeriesId, sample: Sample) -> Result<Taken, Refused> {
         let slot = self.slots.get_mut(id.slot as usize).filter(|slot| slot.life == id.life);
         let entry = slot.and_then(|slot| slot.entry.as_deref_mut()).ok_or(Refused::Gone)?;
@@ -339,23 +344,23 @@ impl Head {
         taken
     }
 
-    /// A series that is changed.
     pub(crate) fn entry_mut(&mut self, id: SeriesId) -> Option<&mut Entry> {
         let slot = self.slots.get_mut(id.slot as usize).filter(|slot| slot.life == id.life);
         slot.and_then(|slot| slot.entry.as_deref_mut())
     }
 
-    /// In order, nothing older is taken.
+    /// Returns the oldest timestamp accepted for in-order samples.
     pub(crate) fn in_order_from(&self) -> i64 {
         self.floor.max(self.newest - self.span)
     }
 
-    /// Whether memory for samples is used up: how much there is.
+    /// Returns the chunk memory limit if it is exceeded.
     pub(crate) fn is_full(&self) -> Option<usize> {
         (self.chunk_bytes > self.limits.head_bytes).then_some(self.limits.head_bytes)
     }
 
-    /// There is a sample of this time, in so many more chunks, and other bytes than before.
+    /// Updates the statistics after an append at `at` that added `chunks` chunks and changed a size
+    /// from `before` to `bytes`.
     pub(crate) fn grow(&mut self, at: i64, chunks: usize, bytes: usize, before: usize) {
         self.chunks += chunks;
         self.chunk_bytes = self.chunk_bytes + bytes - before;
@@ -363,7 +368,7 @@ impl Head {
         self.oldest = self.oldest.min(at);
     }
 
-    /// The labels of a series.
+    /// Returns the labels of a series.
     pub fn labels(&self, id: SeriesId) -> Option<Labels> {
         Some(self.index.labels(&self.entry(id)?.pairs))
     }
@@ -380,18 +385,18 @@ impl Head {
         entries.filter(move |(_, e)| self.index.passes(&checks, &e.pairs))
     }
 
-    /// The series that all matchers take.
+    /// Returns the series that satisfy all matchers.
     pub(crate) fn ids(&self, matchers: &[Matcher]) -> Vec<SeriesId> {
         self.matching(matchers).map(|(id, _)| id).collect()
     }
 
-    /// What a series has in `from..=to`.
+    /// Copies the data of a series in `from..=to`.
     pub(crate) fn copy(&self, id: SeriesId, from: i64, to: i64) -> Result<Option<Copied>, Fault> {
         self.entry(id).map(|entry| entry.copy(from, to)).transpose()
     }
 
-    /// The series that all matchers take, with their samples in `from..=to`. Whoever shares
-    /// the head uses [`crate::select`].
+    /// Returns the matching series with their samples in `from..=to`. For a shared head, use
+    /// [`crate::select`].
     pub fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, Fault> {
         let mut found = Vec::new();
         for (_, entry) in self.matching(matchers) {
@@ -403,8 +408,8 @@ impl Head {
         Ok(found)
     }
 
-    /// The labels of the series that have samples in `from..=to` and that all matchers of
-    /// one of the sets take; of all series if there is no set.
+    /// Returns the labels of series that have samples in `from..=to` and match any of the matcher
+    /// sets. An empty `sets` matches all series.
     pub fn labels_of(&self, sets: &[Vec<Matcher>], from: i64, to: i64) -> BTreeSet<Labels> {
         let sets = if sets.is_empty() { &[Vec::new()] } else { sets };
         let found = sets.iter().flat_map(|set| self.matching(set));
@@ -414,43 +419,44 @@ impl Head {
             .collect()
     }
 
-    /// All label names, ascending.
+    /// Returns all label names in ascending order.
     pub fn label_names(&self) -> Vec<String> {
         self.index.names().map(str::to_owned).collect()
     }
 
-    /// All values of a label, ascending.
+    /// Returns all values of a label in ascending order.
     pub fn label_values(&self, name: &str) -> Vec<String> {
         self.index.values(name).map(str::to_owned).collect()
     }
 
-    /// What blocks hold already: in order, only what is not older is taken from now on.
+    /// Marks everything before `floor` as belonging to blocks. In-order samples before it are
+    /// rejected from now on.
     pub fn raise_floor(&mut self, floor: i64) {
         self.floor = self.floor.max(floor);
     }
 
-    /// What is older is in blocks, or is being written to one.
+    /// Returns the time before which samples are in blocks or being written to one.
     pub fn floor(&self) -> i64 {
         self.floor
     }
 
-    /// The newest sample's time; far in the past if there is none.
+    /// Returns the timestamp of the newest sample, or a time far in the past if there is none.
     pub fn newest(&self) -> i64 {
         self.newest
     }
 
-    /// Up to which time a block should be cut off, if one should.
+    /// Returns the end time of the next block if a cut is due.
     pub fn due(&self) -> Option<i64> {
         let due = self.oldest < self.newest.saturating_sub(self.limits.head_span());
         due.then(|| self.limits.block_of(self.oldest) + self.limits.block_range)
     }
 
-    /// How many slots for series there are: see [`Head::trim`].
+    /// Returns the number of series slots. See [`Head::trim`].
     pub fn slots(&self) -> usize {
         self.slots.len()
     }
 
-    /// Looks at some series, to change them.
+    /// Calls `visitor` with mutable access to each series in `slots`.
     pub(crate) fn visit(
         &mut self,
         slots: Range<usize>,
@@ -465,7 +471,7 @@ impl Head {
         }
     }
 
-    /// Hands out what some series have.
+    /// Calls `take` for each series in `slots`.
     pub(crate) fn each(&self, slots: Range<usize>, mut take: impl FnMut(SeriesId, &Entry)) {
         let end = slots.end.min(self.slots.len());
         for number in slots.start.min(end)..end {
@@ -475,8 +481,8 @@ impl Head {
         }
     }
 
-    /// Puts chunks in the places of those that they are copies of; of those that are appended
-    /// to it is noted how much of them is in a file.
+    /// Replaces sealed chunks with their spilled copies, and records how much of each open chunk
+    /// has been spilled.
     pub(crate) fn put_back(&mut self, chunks: &[(SeriesId, Place, Held)]) {
         for (id, place, chunk) in chunks {
             let slot = self.slots.get_mut(id.slot as usize).filter(|slot| slot.life == id.life);
@@ -496,15 +502,15 @@ impl Head {
         }
     }
 
-    /// What a series has; see [`Head::visit`].
+    /// Returns the entry of a series. See [`Head::visit`].
     pub(crate) fn look(&self, id: SeriesId) -> Option<&Entry> {
         self.entry(id)
     }
 
-    /// Drops chunks of which all is older than `until`, in these slots, and series of which
-    /// nothing is left. If they are in blocks now (`written`), of the late samples those
-    /// go that were there when the cut began. Gives how many series are gone. Whoever goes
-    /// through all slots begins with the first.
+    /// Drops the chunks in `slots` that end before `until`, removes series left empty, and returns
+    /// how many were removed. If `written`, the samples are now in blocks, and only out-of-order
+    /// samples present at the start of the cut are dropped. A pass over all slots must start at
+    /// slot 0.
     pub fn trim(&mut self, slots: Range<usize>, until: i64, written: bool) -> usize {
         if slots.start == 0 {
             self.oldest = i64::MAX;
@@ -524,7 +530,7 @@ impl Head {
                 pairs.extend(&entry.pairs);
             }
         });
-        // One that was given out is about to have a sample.
+        // An empty series that is still referenced is about to receive a sample.
         for number in bare.into_iter().filter(|n| self.slots[*n as usize].given == 0) {
             gone.insert(number);
             pairs.extend(self.slots[number as usize].entry.iter().flat_map(|entry| &entry.pairs));
@@ -535,9 +541,8 @@ impl Head {
         gone.len()
     }
 
-    /// Gives back series, each as often as [`Head::series`] gave it. Those that have no sample, and
-    /// that nobody else was given, are dropped: what was refused leaves nothing behind. Gives
-    /// which they are.
+    /// Releases series, once per call to [`Head::series`]. Removes and returns those with no
+    /// samples and no other references, so that rejected samples leave nothing behind.
     pub fn release(&mut self, ids: &[SeriesId]) -> Vec<SeriesId> {
         let (mut gone, mut pairs, mut dropped) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
         for id in ids {
@@ -556,7 +561,7 @@ impl Head {
         dropped
     }
 
-    /// Forgets series; `pairs` are all pairs that they have.
+    /// Removes series. `pairs` must contain all of their label pairs.
     fn forget(&mut self, gone: &BTreeSet<u32>, pairs: &BTreeSet<PairId>) {
         for number in gone {
             let slot = &mut self.slots[*number as usize];
@@ -571,12 +576,13 @@ impl Head {
         self.index.remove(gone, pairs);
     }
 
-    /// Drops what is older than the retention; gives how many series are gone.
+    /// Drops samples older than the retention, and returns the number of series removed.
     pub fn drop_old(&mut self) -> usize {
         self.trim(0..self.slots.len(), self.newest - self.limits.retention, false)
     }
 
-    /// What it holds; of late samples their bytes alone.
+    /// Returns the head's statistics. Out-of-order samples are included in `chunk_bytes` but not in
+    /// `chunks`.
     pub fn stats(&self) -> Stats {
         let any = self.oldest < i64::MAX;
         Stats {
@@ -589,19 +595,19 @@ impl Head {
         }
     }
 
-    /// Other bounds from now on; but the blocks' range stays.
+    /// Replaces the limits, except for the block range.
     pub fn set_limits(&mut self, limits: Limits) {
         self.limits = Limits { block_range: self.limits.block_range, ..limits };
     }
 
-    /// Its bounds.
+    /// Returns the current limits.
     pub fn limits(&self) -> Limits {
         self.limits
     }
 }
 
 impl Entry {
-    /// Whether it never had a sample, or has none left.
+    /// Returns whether the series has no sample storage at all.
     fn is_bare(&self) -> bool {
         self.open.is_none()
             && self.sealed.is_empty()
@@ -630,7 +636,7 @@ impl Entry {
                     || self.native.iter().any(|n| n.overlaps(from, to)))
     }
 
-    /// What it has in `from..=to`.
+    /// Copies the data in `from..=to`.
     pub fn copy(&self, from: i64, to: i64) -> Result<Copied, Fault> {
         let sealed = self.sealed.iter().filter(|c| c.first <= to && c.last >= from);
         let mut chunks: Vec<Held> = sealed.cloned().collect();
@@ -649,7 +655,8 @@ impl Entry {
         Ok(Copied { chunks, late, native })
     }
 
-    /// Gives how many chunks in order and bytes of them are gone.
+    /// Drops data before `until`. Returns the number of in-order chunks removed and the bytes
+    /// freed.
     fn trim(&mut self, until: i64, written: bool) -> (usize, usize) {
         let old = self.sealed.partition_point(|c| c.last < until);
         let sealed = self.sealed.drain(..old).map(|c| c.memory());

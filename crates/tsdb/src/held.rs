@@ -1,4 +1,4 @@
-//! Chunks of the head, in memory or in files, and what is read of them.
+//! Sealed head chunks, in memory or spilled to files, and queries over them.
 
 use crate::block::bytes::Fault;
 use crate::chunk::{Sealed, each};
@@ -12,10 +12,10 @@ use std::os::unix::fs::FileExt;
 use std::sync::{Arc, PoisonError, RwLock};
 use synod_promql::{HistogramSample, Labels, Matcher, Sample, Series};
 
-/// Series whose chunks are copied for a query under one lock.
+/// Number of series that a query copies per lock acquisition.
 const COPY: usize = 256;
 
-/// A chunk of the head, in order, to which nothing more comes.
+/// An immutable in-order chunk of the head.
 #[derive(Clone, Debug)]
 pub(crate) struct Held {
     pub first: i64,
@@ -26,7 +26,7 @@ pub(crate) struct Held {
 #[derive(Clone, Debug)]
 enum Data {
     Memory(Arc<[u8]>),
-    /// Where its record is.
+    /// Location of the chunk's record in a spill file.
     File {
         file: Arc<File>,
         at: u32,
@@ -35,17 +35,17 @@ enum Data {
 }
 
 impl Held {
-    /// In memory.
+    /// Creates an in-memory chunk.
     pub fn new(first: i64, last: i64, data: &[u8]) -> Held {
         Held { first, last, data: Data::Memory(data.into()) }
     }
 
-    /// In a file, of which these are where its record begins and how long that is.
+    /// Creates a spilled chunk from the offset and length of its record.
     pub fn in_file(first: i64, last: i64, file: &Arc<File>, (at, len): (u32, u32)) -> Held {
         Held { first, last, data: Data::File { file: file.clone(), at, len } }
     }
 
-    /// Whether this is its last sample. One that cannot be read is another.
+    /// Returns whether `sample` is the last sample. Returns `false` if the chunk is unreadable.
     pub fn ends_with(&self, sample: Sample) -> bool {
         let (mut buffer, mut last) = (Vec::new(), None);
         let bytes = self.bytes(&mut buffer);
@@ -54,7 +54,7 @@ impl Held {
         read && last.is_some_and(same)
     }
 
-    /// Bytes of memory that its bytes take.
+    /// Returns the memory used by the data, which is 0 for a spilled chunk.
     pub fn memory(&self) -> usize {
         match &self.data {
             Data::Memory(bytes) => bytes.len(),
@@ -62,7 +62,7 @@ impl Held {
         }
     }
 
-    /// Its bytes, read into the buffer if they are in a file.
+    /// Returns the encoded data, reading it into `buffer` if the chunk is spilled.
     pub fn bytes<'a>(&'a self, buffer: &'a mut Vec<u8>) -> io::Result<&'a [u8]> {
         match &self.data {
             Data::Memory(bytes) => Ok(bytes),
@@ -87,7 +87,7 @@ impl From<Sealed> for Held {
     }
 }
 
-/// What a series has, copied so that it can be read without the head's lock.
+/// A copy of a series' data that can be read without the head's lock.
 #[derive(Debug, Default)]
 pub(crate) struct Copied {
     pub chunks: Vec<Held>,
@@ -96,8 +96,8 @@ pub(crate) struct Copied {
 }
 
 impl Copied {
-    /// The samples of both kinds in `from..=to`, under no labels; not much more than `most` of
-    /// histograms are decoded.
+    /// Decodes the floats and histograms in `from..=to` into an unlabelled series. Fails once the
+    /// histograms' weight exceeds `most`.
     pub fn series(mut self, from: i64, to: i64, most: usize) -> Result<Series, Fault> {
         let native = std::mem::take(&mut self.native);
         let mut series = Series::new(Labels::default(), self.samples(from, to)?);
@@ -116,7 +116,7 @@ impl Copied {
         Ok(series)
     }
 
-    /// The samples in `from..=to`.
+    /// Decodes the float samples in `from..=to`.
     pub fn samples(mut self, from: i64, to: i64) -> Result<Vec<Sample>, Fault> {
         let (mut samples, mut buffer) = (Vec::new(), Vec::new());
         for chunk in &self.chunks {
@@ -135,13 +135,13 @@ impl Copied {
     }
 }
 
-/// What histograms count as, in samples.
+/// Returns the weight of the histograms towards the sample limit.
 pub(crate) fn weight_of(histograms: &[HistogramSample]) -> usize {
     histograms.iter().map(|h| h.value.weight()).sum()
 }
 
-/// The series that all matchers take, with their samples in `from..=to`, of which there may
-/// be `most`. The head is locked for moments only.
+/// Returns the matching series with their samples in `from..=to`, failing if there are more than
+/// `most` samples. Locks the head only briefly at a time.
 pub fn select(
     head: &RwLock<Head>,
     matchers: &[Matcher],

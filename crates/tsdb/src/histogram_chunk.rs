@@ -1,7 +1,6 @@
-//! A run of histograms in few bits, in the codes of Prometheus's chunks of integer and of
-//! float histograms. All of a chunk have the same buckets, which stand at its beginning; then
-//! come, of counts that are whole, the changes of their changes, and of others the bits that
-//! differ. Within a chunk of counters no counter is reset.
+//! Compressed histogram chunks in Prometheus's integer and float histogram encodings. All samples
+//! in a chunk share one bucket layout, stored at its start. Integer counts use delta-of-delta
+//! encoding, and float counts use XOR. A counter chunk never contains a reset.
 
 use crate::bits::{Bits, Reader, Window};
 use crate::chunk::{Corrupt, Sealed};
@@ -10,22 +9,22 @@ use synod_promql::{
     BUCKETS_MAX, CUSTOM, Histogram, HistogramSample, ResetHint, SCHEMAS, Sample, Span, is_stale,
 };
 
-/// The encoding of a chunk whose counts are whole numbers.
+/// Encoding number of integer histogram chunks.
 pub(crate) const WHOLE: u8 = 2;
-/// The encoding of a chunk of any counts.
+/// Encoding number of float histogram chunks.
 pub(crate) const FLOAT: u8 = 3;
-/// Samples of a chunk, at most; fewer if they take many bytes.
+/// Maximum number of samples per chunk. A chunk with large samples is closed earlier.
 const SAMPLES_MAX: usize = 240;
 const SAMPLES_MIN: usize = 10;
 const BYTES: usize = 2_048;
-/// Bytes before a chunk's bits: the count of samples, and what is known of resets.
+/// Header size: the sample count and the counter reset flags.
 const HEAD: usize = 3;
-/// Whole numbers up to here are themselves as floats.
+/// Integers up to this value are exact as floats.
 const WHOLE_MAX: f64 = (1u64 << 53) as f64;
-/// The finest schema that there will be; finer ones than ours are made coarser.
+/// Highest schema that can be read. Schemas above the supported range are reduced.
 const FINEST: i64 = 52;
 
-/// What all histograms of a chunk have alike.
+/// The bucket layout shared by all histograms in a chunk.
 #[derive(Clone, PartialEq, Debug)]
 struct Layout {
     schema: i32,
@@ -35,13 +34,13 @@ struct Layout {
     negative: Vec<i32>,
 }
 
-/// A number of a chunk, with what is needed to write the next.
+/// Encoder state of one count.
 #[derive(Clone, Copy, Debug, Default)]
 struct Field {
-    /// Of whole numbers: the last, and by how much it was more than the one before.
+    /// Integer encoding: the last value, and in `change` its delta.
     last: i64,
     change: i64,
-    /// Of others.
+    /// Float encoding: the last value.
     value: f64,
     window: Window,
 }
@@ -69,7 +68,7 @@ impl Field {
     }
 }
 
-/// A chunk that is appended to.
+/// An open histogram chunk.
 #[derive(Clone, Debug)]
 pub(crate) struct HistogramChunk {
     kind: u8,
@@ -80,7 +79,7 @@ pub(crate) struct HistogramChunk {
     last: Arc<Histogram>,
     distance: i64,
     sum: Window,
-    /// Of all, of the zero bucket, of the positive and of the negative buckets.
+    /// Total count, zero bucket, positive buckets and negative buckets, in that order.
     fields: Vec<Field>,
 }
 
@@ -97,14 +96,14 @@ fn union(layout: &[i32], buckets: &[(i32, f64)]) -> Vec<i32> {
     all
 }
 
-/// The counts of these buckets, zero where there is none.
+/// Returns the count for each of `indices`, or zero if the bucket is absent.
 fn counts<'a>(indices: &'a [i32], buckets: &'a [(i32, f64)]) -> impl Iterator<Item = f64> + 'a {
     let mut next = buckets.iter().peekable();
     indices.iter().map(move |i| next.next_if(|b| b.0 == *i).map_or(0.0, |b| b.1))
 }
 
 impl HistogramChunk {
-    /// A chunk with its first sample.
+    /// Creates a chunk with its first sample.
     pub fn new(at: i64, first: Arc<Histogram>) -> HistogramChunk {
         let layout = Layout {
             schema: first.schema,
@@ -140,7 +139,7 @@ impl HistogramChunk {
         };
         let values: Vec<f64> = chunk.layout.values(kind, &first).collect();
         for (place, value) in values.into_iter().enumerate() {
-            // The sum stands behind the two counts.
+            // The sum follows the two counts.
             if place == 2 {
                 chunk.bits.put(first.sum.to_bits(), 64);
             }
@@ -158,7 +157,7 @@ impl HistogramChunk {
         chunk
     }
 
-    /// How many samples.
+    /// Returns the number of samples.
     pub fn len(&self) -> usize {
         crate::chunk::count(&self.bits.bytes)
     }
@@ -183,20 +182,20 @@ impl HistogramChunk {
         &self.bits.bytes
     }
 
-    /// Bytes of memory, about.
+    /// Returns the approximate memory usage in bytes.
     pub fn memory(&self) -> usize {
         self.bits.bytes.capacity()
             + self.fields.capacity() * size_of::<Field>()
             + self.last.weight() * size_of::<Sample>()
     }
 
-    /// Nothing more will come.
+    /// Makes the chunk immutable and returns it with its encoding.
     pub fn seal(self) -> (u8, Sealed) {
         let data = self.bits.bytes.into_boxed_slice();
         (self.kind, Sealed { first: self.first_at, last: self.last_at, data })
     }
 
-    /// Appends a later one, if it belongs into this chunk.
+    /// Appends a later histogram. Returns `false` if it needs a new chunk.
     pub fn push(&mut self, at: i64, next: &Arc<Histogram>) -> Result<bool, Corrupt> {
         let gauge = |h: &Histogram| h.hint == ResetHint::Gauge;
         let belongs = next.schema == self.layout.schema
@@ -221,7 +220,7 @@ impl HistogramChunk {
         Ok(true)
     }
 
-    /// Writes all again, with more buckets.
+    /// Re-encodes the chunk with a wider bucket layout.
     fn widen(&mut self, positive: Vec<i32>, negative: Vec<i32>) -> Result<(), Corrupt> {
         let layout = Layout { positive, negative, ..self.layout.clone() };
         let mut all = Vec::with_capacity(self.len());
@@ -274,7 +273,7 @@ impl Layout {
         }
     }
 
-    /// `None`: of a schema that is not known.
+    /// Reads a layout. Returns `None` for an unknown schema.
     fn get(read: &mut Reader<'_>) -> Result<Option<Layout>, Corrupt> {
         let zero_threshold = match read.get(8)? {
             0 => 0.0,
@@ -306,8 +305,8 @@ impl Layout {
         Ok(Some(Layout { schema: schema as i32, zero_threshold, bounds, positive, negative }))
     }
 
-    /// The numbers of a histogram, as a chunk has them: of whole numbers that of a bucket is
-    /// how many more it has than the one before it.
+    /// Returns a histogram's counts in storage order. In the integer encoding, each bucket is a
+    /// delta from the previous bucket.
     fn values<'a>(&'a self, kind: u8, h: &'a Histogram) -> impl Iterator<Item = f64> + 'a {
         let differences = move |counts: Vec<f64>| {
             let mut before = 0.0;
@@ -351,7 +350,7 @@ fn put_zero_threshold(bits: &mut Bits, threshold: f64) {
     if threshold == 0.0 {
         return bits.put(0, 8);
     }
-    // Powers of two from 2^-243 to 2^10 are told by their exponent.
+    // Powers of two from 2^-243 to 2^10 are stored as their exponent.
     let exponent = (threshold.to_bits() >> 52) as i64 - 1_023;
     if f64::exp2(exponent as f64) == threshold && (-243..=10).contains(&exponent) {
         return bits.put((exponent + 244) as u64, 8);
@@ -380,14 +379,14 @@ fn indices(read: &mut Reader<'_>) -> Result<Vec<i32>, Corrupt> {
     Histogram::indices(spans).map_err(|_| Corrupt)
 }
 
-/// A sample of a chunk.
+/// A decoded sample.
 pub(crate) enum Decoded {
     Histogram(HistogramSample),
-    /// The series ended then.
+    /// A staleness marker at this timestamp.
     End(i64),
 }
 
-/// Hands out the samples of a chunk's bytes; says whether its schema is known.
+/// Calls `take` with each sample of an encoded chunk. Returns whether the schema is known.
 pub(crate) fn each(kind: u8, data: &[u8], mut take: impl FnMut(Decoded)) -> Result<bool, Corrupt> {
     let count = crate::chunk::count(data);
     if data.len() < HEAD {
@@ -419,7 +418,7 @@ pub(crate) fn each(kind: u8, data: &[u8], mut take: impl FnMut(Decoded)) -> Resu
                     0 => f64::from_bits(read.get(64)?),
                     _ => window.get(&mut read, sum)?,
                 };
-                // Nothing is written of the buckets then.
+                // A staleness marker has no bucket data.
                 if is_stale(sum) && number > 0 {
                     break;
                 }

@@ -1,14 +1,14 @@
-//! Which series have which labels: each pair of name and value once, with the series that
-//! have it.
+//! The head's inverted index: each distinct label pair is stored once, with the series that have
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use synod_promql::{Labels, Matcher};
 
-/// Numbers of series, ascending.
+/// A postings list: series numbers in ascending order.
 pub(crate) type Numbers = Vec<u32>;
 
-/// A pair's number, for as long as a series has it.
+/// The ID of a label pair, valid while any series has the pair.
 pub(crate) type PairId = u32;
 
 #[derive(Debug)]
@@ -18,35 +18,35 @@ struct Pair {
     series: Numbers,
 }
 
-/// What a matcher takes is gathered and sorted if that is at most so small a part of what others
-/// left.
+/// A matcher's postings are collected and sorted only if the candidates are at least this many
+/// times as numerous.
 pub(crate) const FEW: usize = 4;
 
-/// What is left to be asked of a series.
+/// A check that remains to be applied to each candidate series.
 #[derive(Debug)]
 pub(crate) enum Check<'a> {
-    /// Its value: there are fewer series than values.
+    /// Match the label's value directly. Used when there are fewer candidates than values.
     Value(&'a Matcher),
-    /// Whether it has one of the marked pairs.
+    /// Test whether the series has one of the marked pairs.
     Pairs {
-        /// A bit for each pair.
+        /// Bitmap indexed by pair ID.
         marked: Vec<u64>,
-        /// It is to have one, or none.
+        /// Whether the series must have a marked pair (`true`) or must not (`false`).
         wanted: bool,
     },
 }
 
-/// See the file's header.
+/// An inverted index from label pairs to series.
 #[derive(Default, Debug)]
 pub(crate) struct Index {
     names: BTreeMap<Arc<str>, BTreeMap<Arc<str>, PairId>>,
-    /// By number; one without series is free.
+    /// Pairs by ID. A pair without series is free for reuse.
     pairs: Vec<Pair>,
     free: Vec<PairId>,
 }
 
 impl Index {
-    /// Notes a series; gives its pairs, in the order of its labels.
+    /// Indexes a series and returns its pair IDs in label order.
     pub fn add(&mut self, number: u32, labels: &Labels) -> Box<[PairId]> {
         let mut pairs = Vec::with_capacity(labels.len());
         for (name, value) in labels.iter() {
@@ -86,14 +86,14 @@ impl Index {
         id
     }
 
-    /// Forgets series; `pairs` are all pairs that they had.
+    /// Removes series. `pairs` must contain all of their label pairs.
     pub fn remove(&mut self, gone: &BTreeSet<u32>, pairs: &BTreeSet<PairId>) {
         for id in pairs {
             let pair = &mut self.pairs[*id as usize];
             if pair.series.len() < gone.len() {
                 pair.series.retain(|number| !gone.contains(number));
             } else {
-                // Both ascend: one walk over a long list, however many go.
+                // Both lists are sorted, so one pass suffices however many are removed.
                 let mut gone = gone.iter().peekable();
                 pair.series.retain(|number| {
                     while gone.next_if(|gone| *gone < number).is_some() {}
@@ -114,13 +114,13 @@ impl Index {
         }
     }
 
-    /// A pair's name and value.
+    /// Returns a pair's name and value.
     pub fn text(&self, id: PairId) -> (&Arc<str>, &Arc<str>) {
         let pair = &self.pairs[id as usize];
         (&pair.name, &pair.value)
     }
 
-    /// The labels that pairs make.
+    /// Resolves pair IDs to labels.
     pub fn labels(&self, pairs: &[PairId]) -> Labels {
         Labels::sorted(pairs.iter().map(|id| {
             let (name, value) = self.text(*id);
@@ -128,7 +128,7 @@ impl Index {
         }))
     }
 
-    /// Whether pairs are these labels.
+    /// Returns whether `pairs` represents exactly these labels.
     pub fn same(&self, pairs: &[PairId], labels: &Labels) -> bool {
         let texts = pairs.iter().map(|id| {
             let pair = &self.pairs[*id as usize];
@@ -137,9 +137,9 @@ impl Index {
         pairs.len() == labels.len() && texts.eq(labels.iter())
     }
 
-    /// The series among which are all that the matchers take, ascending, and what each of them is
-    /// to be asked; there may be `all` series. Those that equalities leave are few as a rule: then
-    /// patterns look at them, not at every series that has a value that they take.
+    /// Returns the sorted candidate series, and the checks still to be applied to each. `all` is
+    /// the number of series slots. Equality matchers usually leave few candidates, so patterns are
+    /// tested against those instead of collecting all their postings.
     pub fn select<'a>(&self, matchers: &'a [Matcher], all: usize) -> (Numbers, Vec<Check<'a>>) {
         let (mut equal, mut rest) = (Vec::new(), Vec::new());
         for matcher in matchers.iter().filter(|m| !m.takes_all()) {
@@ -161,8 +161,8 @@ impl Index {
         self.checked(found, rest)
     }
 
-    /// The series that the matcher takes that takes fewest, which is done with then; `None`: all of
-    /// them take series without their label.
+    /// Removes the most selective matcher and returns its series. Returns `None` if every matcher
+    /// also matches series without its label.
     fn fewest(&self, matchers: &mut Vec<&Matcher>) -> Option<Numbers> {
         let telling = matchers.iter().enumerate().filter(|(_, m)| !m.takes(""));
         let ids = telling.map(|(place, m)| (place, self.ids(m, true)));
@@ -171,7 +171,7 @@ impl Index {
         Some(self.having(&ids))
     }
 
-    /// Asks each matcher in the way that costs least.
+    /// Chooses the cheapest way to apply each remaining matcher.
     fn checked<'a>(
         &self,
         mut found: Numbers,
@@ -179,7 +179,8 @@ impl Index {
     ) -> (Numbers, Vec<Check<'a>>) {
         let mut checks = Vec::new();
         for matcher in matchers {
-            // Of one that takes series without the label those are few that it does not take.
+            // If a matcher accepts a missing label, mark the values that it rejects, which are
+            // usually few.
             let wanted = !matcher.takes("");
             let values = match matcher.listed().filter(|_| wanted) {
                 Some(listed) => listed.len(),
@@ -201,7 +202,8 @@ impl Index {
         (found, checks)
     }
 
-    /// The pairs of a matcher's label whose value it takes, or does not take.
+    /// Returns the pairs of the matcher's label that match, or with `taken` unset, those that do
+    /// not.
     fn ids(&self, matcher: &Matcher, taken: bool) -> Vec<PairId> {
         let Some(values) = self.names.get(&*matcher.name) else { return Vec::new() };
         match matcher.listed().filter(|_| taken) {
@@ -213,12 +215,12 @@ impl Index {
         }
     }
 
-    /// How many series have these pairs of one label.
+    /// Returns the number of series that have one of these pairs, which must share a label name.
     fn count(&self, ids: &[PairId]) -> usize {
         ids.iter().map(|id| self.pairs[*id as usize].series.len()).sum()
     }
 
-    /// The series that have one of these pairs of one label.
+    /// Returns the series that have one of these pairs, which must share a label name.
     fn having(&self, ids: &[PairId]) -> Numbers {
         let mut all: Numbers =
             ids.iter().flat_map(|id| &self.pairs[*id as usize].series).copied().collect();
@@ -228,7 +230,7 @@ impl Index {
         all
     }
 
-    /// Whether a series with these pairs passes.
+    /// Returns whether a series with these pairs passes all checks.
     pub fn passes(&self, checks: &[Check<'_>], pairs: &[PairId]) -> bool {
         checks.iter().all(|check| match check {
             Check::Pairs { marked, wanted } => {
@@ -243,28 +245,28 @@ impl Index {
         })
     }
 
-    /// All label names, ascending.
+    /// Returns all label names in ascending order.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.names.keys().map(|name| &**name)
     }
 
-    /// All values of a label, ascending.
+    /// Returns all values of a label in ascending order.
     pub fn values(&self, name: &str) -> impl Iterator<Item = &str> {
         self.names.get(name).into_iter().flat_map(|values| values.keys().map(|v| &**v))
     }
 
-    /// How many pairs there are.
+    /// Returns the number of distinct label pairs.
     pub fn pairs(&self) -> usize {
         self.pairs.len() - self.free.len()
     }
 }
 
-/// What is in both.
+/// Intersects two sorted lists.
 pub(crate) fn intersection(few: Numbers, many: &[u32]) -> Numbers {
     let mut at = 0;
     let mut both = few;
     both.retain(|number| {
-        // Doubling steps: the other may be much longer.
+        // Galloping search, since `many` may be much longer.
         let (mut step, mut low) = (1, at);
         while at < many.len() && many[at] < *number {
             low = at;

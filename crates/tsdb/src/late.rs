@@ -1,24 +1,24 @@
-//! Samples of a series that came after later ones.
+//! Storage for out-of-order samples.
 
 use crate::chunk::{Chunk, Corrupt, Sealed, count, each};
 use crate::head::Taken;
 use crate::limits::Refused;
 use synod_promql::Sample;
 
-/// Samples that are kept in order before they become a chunk.
+/// Number of samples buffered before they are encoded as a chunk.
 const BUFFER: usize = 32;
-/// Samples of a chunk that was put together from others.
+/// Maximum number of samples in a re-encoded chunk.
 const CHUNK_SAMPLES: usize = 240;
 
-/// See the file's header. Chunks may overlap.
+/// The out-of-order samples of one series. Chunks may overlap.
 #[derive(Default, Debug)]
 pub(crate) struct Late {
-    /// Ascending.
+    /// Sorted by timestamp.
     buffer: Vec<Sample>,
     chunks: Vec<Sealed>,
-    /// How many of the chunks the cut under way writes.
+    /// Number of leading chunks that belong to the current cut.
     cut: usize,
-    /// Samples of buffer and chunks.
+    /// Total number of samples in the buffer and the chunks.
     count: usize,
 }
 
@@ -39,7 +39,7 @@ impl Late {
         Ok(Taken::Late)
     }
 
-    /// Bytes that its samples take, at most.
+    /// Returns an upper bound on the memory used by the samples.
     pub fn bytes(&self) -> usize {
         self.count * size_of::<Sample>()
     }
@@ -53,24 +53,23 @@ impl Late {
         self.chunks.extend(packed(std::mem::take(&mut self.buffer), i64::MAX));
     }
 
-    /// All that is here now is written by the cut that begins. Gives the times of the
-    /// chunks' ends.
+    /// Assigns all current samples to a new cut, and returns their chunks.
     pub fn begin_cut(&mut self) -> impl Iterator<Item = &Sealed> {
         self.flush();
         self.cut = self.chunks.len();
         self.chunks.iter()
     }
 
-    /// What the cut under way writes, of the times in `from..to`.
+    /// Appends the current cut's samples in `from..to` to `out`.
     pub fn of_cut(&self, from: i64, to: i64, out: &mut Vec<Sample>) -> Result<(), Corrupt> {
         within(&self.chunks[..self.cut], from, to - 1, out)
     }
 
-    /// The cut is written: what is older than `until` of what it took goes.
+    /// Finishes the cut by dropping its samples before `until`.
     pub fn end_cut(&mut self, until: i64) {
         let later = self.chunks.split_off(self.cut);
         let mut stay = Vec::new();
-        // Chunks are made here; one that cannot be read has nothing to keep.
+        // These chunks were encoded here, and an unreadable one has nothing worth keeping.
         let _ = within(&self.chunks, until, i64::MAX, &mut stay);
         stay.sort_by_key(|s| s.at);
         stay.dedup_by_key(|s| s.at);
@@ -80,11 +79,11 @@ impl Late {
         self.recount();
     }
 
-    /// Drops chunks of which all is older.
+    /// Drops buffered samples and whole chunks before `oldest`.
     pub fn drop_before(&mut self, oldest: i64) {
         self.chunks.retain(|c| c.last >= oldest);
         self.buffer.retain(|s| s.at >= oldest);
-        // A cut that failed begins anew.
+        // A failed cut starts over.
         self.cut = 0;
         self.recount();
     }
@@ -93,15 +92,15 @@ impl Late {
         self.buffer.is_empty() && self.chunks.is_empty()
     }
 
-    /// Its samples in `from..=to`, in any order; but of two of one time the one that came
-    /// first is first.
+    /// Appends the samples in `from..=to` to `out`, unsorted. Samples with equal timestamps appear
+    /// in arrival order.
     pub fn samples(&self, from: i64, to: i64, out: &mut Vec<Sample>) -> Result<(), Corrupt> {
         within(&self.chunks, from, to, out)?;
         out.extend(self.buffer.iter().filter(|s| (from..=to).contains(&s.at)));
         Ok(())
     }
 
-    /// Whether there may be samples in `from..=to`.
+    /// Returns whether there may be samples in `from..=to`.
     pub fn overlaps(&self, from: i64, to: i64) -> bool {
         self.buffer.iter().any(|s| (from..=to).contains(&s.at))
             || self.chunks.iter().any(|c| c.first <= to && c.last >= from)
@@ -119,7 +118,7 @@ fn within(chunks: &[Sealed], from: i64, to: i64, out: &mut Vec<Sample>) -> Resul
     Ok(())
 }
 
-/// Samples of several sources as one run: ascending, of two of one time the first.
+/// Sorts samples by timestamp, keeping the first of any duplicates.
 pub(crate) fn merged(mut samples: Vec<Sample>) -> Vec<Sample> {
     if !samples.is_sorted_by(|a, b| a.at < b.at) {
         samples.sort_by_key(|s| s.at);
@@ -128,7 +127,7 @@ pub(crate) fn merged(mut samples: Vec<Sample>) -> Vec<Sample> {
     samples
 }
 
-/// Chunks of ascending samples; none goes over a multiple of `range`.
+/// Encodes sorted samples into chunks that never cross a multiple of `range`.
 pub(crate) fn packed(samples: Vec<Sample>, range: i64) -> Vec<Sealed> {
     let mut chunks = Vec::new();
     let mut open: Option<Chunk> = None;

@@ -1,31 +1,31 @@
-//! Series of numbers over time: those of the last hours in memory and in a log, those
-//! before them in blocks.
+//! Time series storage: the last few hours in memory and in a write-ahead log, and older samples in
+//! blocks.
 //!
-//! **What it is**: a [`Head`] of series with compressed chunks (Gorilla, VLDB'15) and an
-//! index of their labels, of which those that are full are in files ([`Spill`]); a
-//! [`SeriesLog`] that makes what was appended durable, and brings it back after a crash,
-//! with the help of these files; and [`Blocks`], in Prometheus's format, to which the head's
-//! samples go when they are old enough.
+//! **What it is**: a [`Head`] of series with compressed chunks (Gorilla, VLDB'15) and a label
+//! index, whose full chunks are spilled to files ([`Spill`]); a [`SeriesLog`] that makes appends
+//! durable and, with the help of the spill files, recovers them after a crash; and [`Blocks`] in
+//! Prometheus's format, which receive the head's samples once they are old enough.
 //!
-//! **Why a crate**: it owns its format of log records and is not consensus: each node keeps
-//! what it saw itself, and answers when there is no quorum.
+//! **Why a crate**: it owns its log record format and does not use consensus. Each node stores what
+//! it ingested itself, and answers queries without a quorum.
 //!
 //! **Invariants**
-//! - A series' samples ascend in time; what does not is refused, and told, or kept apart
-//!   until a block is written ([`Limits::out_of_order`]).
-//! - A sample leaves the head, and its segment the log, when a block that is durable has it.
-//! - A block appears under its name whole or not at all; nothing in it changes after, but that
-//!   its chunks are packed ([`Limits::pack_after`]), from which the same bytes can be made again.
-//! - The log is the journal of `synod-wal`: a torn tail is cut, a corrupt middle is an error.
-//! - Each record of the log can be read with the segment before it: series are named again
-//!   in each segment, so segments go when their samples are in blocks.
-//! - What is in files of full chunks is in the log too, and counts only if it fits it.
-//! - Series, and bytes of their labels and chunks, are bounded by [`Limits`].
+//! - The samples of a series ascend in time. An out-of-order sample is either rejected with an
+//!   error or stored separately until a block is written ([`Limits::out_of_order`]).
+//! - A sample leaves the head, and its segment leaves the log, once a durable block contains it.
+//! - A block appears under its name atomically. It is immutable afterwards, except that its chunks
+//!   may be packed ([`Limits::pack_after`]), which is reversible byte for byte.
+//! - The log is the journal of `synod-wal`: a torn tail is truncated, and corruption in the middle
+//!   is an error.
+//! - Log records do not depend on deleted segments: series definitions are repeated for each block
+//!   range, so a segment can be deleted once its samples are in blocks.
+//! - Everything in the spill files is also in the log, and is used only if it matches the log.
+//! - [`Limits`] bounds the number of series and the size of their labels and chunks.
 //!
 //! **Must not know**: HTTP, scraping, clocks, threads.
 //!
-//! **Absences**: native histograms that come late (they are refused), deletion of series (but
-//! that of others is honoured).
+//! **Not supported**: out-of-order native histograms (they are rejected), and deleting series
+//! (tombstones written by other tools are honoured).
 
 mod bits;
 mod block;

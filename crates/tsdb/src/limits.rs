@@ -1,28 +1,30 @@
-//! Bounds of what is kept, and what is said when they are met.
+//! Storage limits, and the errors for rejected samples.
 
 use std::fmt;
 
-/// Bounds.
+/// Storage limits.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Series of the head.
+    /// Maximum number of series in the head.
     pub series: usize,
-    /// Labels of a series.
+    /// Maximum number of labels per series.
     pub labels: usize,
-    /// Bytes of all labels of a series.
+    /// Maximum total size of a series' labels, in bytes.
     pub label_bytes: usize,
-    /// Bytes of the head's chunks: beyond them nothing is taken until a block is written.
+    /// Maximum memory for the head's chunks, in bytes. Above it, samples are rejected until a block
+    /// is written.
     pub head_bytes: usize,
-    /// How long samples stay, ms.
+    /// Retention time in milliseconds.
     pub retention: i64,
-    /// Bytes of all blocks; 0: any.
+    /// Maximum total size of the blocks in bytes. 0 means unlimited.
     pub retention_bytes: u64,
-    /// How much older than the newest sample one may be that comes late, ms; 0: none may.
+    /// Out-of-order window in milliseconds, measured from the newest sample. 0 rejects all
+    /// out-of-order samples.
     pub out_of_order: i64,
-    /// The time that the smallest blocks span, ms.
+    /// Time range of the smallest blocks, in milliseconds.
     pub block_range: i64,
-    /// A block is packed when all in it is so much older than the newest sample, ms; 0: none
-    /// is.
+    /// A block is packed once it ends this many milliseconds before the newest sample. 0 disables
+    /// packing.
     pub pack_after: i64,
 }
 
@@ -43,47 +45,47 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// The head is cut when it spans more than this.
+    /// Returns the time span above which a block is cut from the head.
     pub(crate) fn head_span(&self) -> i64 {
         self.block_range + self.block_range / 2
     }
 
-    /// What ends then, or before, is to be packed; `None`: nothing is. `newest` is the time of
-    /// the newest sample.
+    /// Returns the latest end time of blocks due for packing, or `None` if packing is disabled.
+    /// `newest` is the timestamp of the newest sample.
     pub(crate) fn packs_until(&self, newest: i64) -> Option<i64> {
         (self.pack_after > 0).then(|| newest.saturating_sub(self.pack_after))
     }
 
-    /// Where the block begins in which a time lies.
+    /// Returns the start of the block range that contains `at`.
     pub(crate) fn block_of(&self, at: i64) -> i64 {
         at.div_euclid(self.block_range).saturating_mul(self.block_range)
     }
 }
 
-/// Why a sample or a series was not taken.
+/// The reason a sample or series was rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Refused {
     /// The series has a later sample.
     OutOfOrder,
-    /// The series has a later sample, and histograms are taken in order only.
+    /// The series has a later sample, and histograms must arrive in order.
     LateHistogram,
-    /// It has another value at this very time.
+    /// The series has a different value at the same timestamp.
     Duplicate,
-    /// What is so old is in a block already, or belongs there.
+    /// The timestamp is in a range that is already in a block or due for one.
     OutOfBounds,
-    /// It is later than the out-of-order window allows.
+    /// The sample is older than the out-of-order window.
     TooOld,
-    /// Its time is too far ahead of the clock.
+    /// The timestamp is too far in the future.
     Ahead,
-    /// There are as many series as the limit allows.
+    /// The series limit has been reached.
     TooManySeries(usize),
-    /// Too many labels, or too many bytes of them.
+    /// The labels exceed the count or size limit.
     TooManyLabels(usize),
-    /// Blocks cannot be written, and memory for samples is used up.
+    /// Chunk memory is exhausted because blocks cannot be written.
     Full(usize),
-    /// The disk has less free than its owner wants to leave.
+    /// Free disk space is below the reserve.
     NoRoom,
-    /// The series is no more: nothing came for long, and what it had is in blocks.
+    /// The series was removed from the head after being idle. Its samples are in blocks.
     Gone,
 }
 

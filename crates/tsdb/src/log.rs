@@ -1,18 +1,18 @@
-//! What was appended, made durable; and brought back.
+//! The head's write-ahead log, and recovery from it.
 //!
-//! A record is a sequence of
-//! - 1, number, count, (name, value)…: this number means the series of these labels;
-//! - 4, time, count, samples of that time, each a varint with the value's length in its four
-//!   low bits and above them how far its number is from that of the one before (zigzag),
-//!   then so many bytes of the value, the highest first (what is left out is zero);
-//! - 5, the same: samples that came after later ones of their series;
-//! - 6, time, count, histograms of that time, each the number of its series and what
-//!   `native.rs` writes of one
+//! A record is a sequence of these entries:
+//! - 1, number, count, (name, value)…: defines the labels of the series with this number.
+//! - 4, timestamp, count, samples. Each sample is a varint that holds the value's length in its low
+//!   four bits and, above them, the zigzag delta from the previous series number. That many bytes
+//!   of the value follow, most significant first; omitted bytes are zero.
+//! - 5, the same fields as 4: out-of-order samples.
+//! - 6, timestamp, count, histograms. Each is a series number followed by the encoding in
+//!   `native.rs`.
 //!
-//! with numbers, counts and times (zigzag) as varints, texts with their length before.
+//! Numbers, counts and (zigzag) timestamps are varints. Strings are length-prefixed.
 //!
-//! Series are named again when samples begin to go into another block: what was written
-//! before can go when its samples are in blocks, and nothing that stays needs it.
+//! Series are defined again whenever samples enter a new block range. Earlier segments can then be
+//! deleted once their samples are in blocks, because no later record depends on them.
 
 use crate::chunk_file::put_labels;
 use crate::found::Found;
@@ -34,10 +34,10 @@ pub(crate) const SERIES: u8 = 1;
 pub(crate) const SAMPLES: u8 = 4;
 pub(crate) const LATE: u8 = 5;
 pub(crate) const HISTOGRAMS: u8 = 6;
-/// A record is closed when it is larger: well below what a segment takes.
+/// A record is closed once it reaches this size, which is well below the segment size.
 const RECORD_BYTES: usize = 1 << 20;
 
-/// What waits to be made durable.
+/// Records waiting to be written to the log.
 #[derive(Default)]
 pub struct Batch {
     records: Vec<Vec<u8>>,
@@ -45,63 +45,63 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Whether nothing waits.
+    /// Returns whether the batch has no records.
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
 
-    /// Bytes that it takes.
+    /// Returns the total size of the records.
     pub fn bytes(&self) -> usize {
         self.records.iter().map(Vec::len).sum()
     }
 }
 
-/// What a log brought back.
+/// Statistics of a log replay.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Recovered {
-    /// Samples that are in the head again.
+    /// Samples restored to the head.
     pub samples: u64,
-    /// How many of them are in full chunks that are in files already.
+    /// Restored samples that came from spill files.
     pub in_files: u64,
-    /// Samples that are in blocks already.
+    /// Samples skipped because they are already in blocks.
     pub in_blocks: u64,
-    /// Samples of series whose names are in segments that are gone, or that the head's
-    /// limits refuse.
+    /// Samples dropped because their series was defined in a deleted segment or the head rejected
+    /// them.
     pub skipped: u64,
-    /// Whether a torn tail was cut.
+    /// Whether a torn tail was truncated.
     pub cut: bool,
 }
 
-/// The log of a head. One owner; [`SeriesLog::write`] blocks.
+/// The write-ahead log of a head. It has a single owner, and [`SeriesLog::write`] blocks.
 pub struct SeriesLog<D: Disk> {
     journal: Journal<D>,
-    /// The newest sample in each segment, oldest segment first.
+    /// Each segment's number and newest timestamp, oldest segment first.
     segments: VecDeque<(u64, i64)>,
 }
 
-/// Gathers what a head takes, for its log. Owned beside the head, so that appending needs no
-/// lock of the log.
+/// Encodes appended samples into a batch for the log. It is owned alongside the head, so appends do
+/// not need to lock the log.
 #[derive(Default)]
 pub struct Gather {
-    /// By slot of a series: whether it is named already.
+    /// For each slot, the series already defined in the log.
     named: Vec<Option<SeriesId>>,
-    /// The block that the newest samples will go into.
+    /// Start of the block range that contains the newest samples.
     block: i64,
     batch: Batch,
 }
 
 impl Gather {
-    /// Notes samples of one time that the head has taken in order.
+    /// Records in-order samples that share a timestamp.
     pub fn add(&mut self, head: &Head, at: i64, samples: &[(SeriesId, f64)]) {
         self.note(head, SAMPLES, at, samples);
     }
 
-    /// Notes samples of one time that the head has taken though they came late.
+    /// Records out-of-order samples that share a timestamp.
     pub fn add_late(&mut self, head: &Head, at: i64, samples: &[(SeriesId, f64)]) {
         self.note(head, LATE, at, samples);
     }
 
-    /// Notes histograms of one time that the head has taken.
+    /// Records histograms that share a timestamp.
     pub fn add_histograms(&mut self, head: &Head, at: i64, all: &[(SeriesId, Arc<Histogram>)]) {
         if all.is_empty() {
             return;
@@ -118,7 +118,7 @@ impl Gather {
         self.batch.newest = self.batch.newest.max(head.newest());
     }
 
-    /// The record that is written on, in which these series are named.
+    /// Takes the current record, and adds definitions for any of `series` that lack one.
     fn begin(&mut self, head: &Head, series: impl Iterator<Item = SeriesId>) -> Vec<u8> {
         let block = head.limits().block_of(head.newest());
         if block != self.block {
@@ -166,16 +166,16 @@ impl Gather {
             before = number;
         }
         self.batch.records.push(out);
-        // Late ones go into blocks when the newest of now do.
+        // Out-of-order samples reach blocks no later than the head's current newest samples.
         self.batch.newest = self.batch.newest.max(head.newest());
     }
 
-    /// What was noted since the last time.
+    /// Takes the batch gathered since the last call.
     pub fn take(&mut self) -> Batch {
         std::mem::take(&mut self.batch)
     }
 
-    /// Names all series again, as if the log were new.
+    /// Forces every series to be defined again, as in a new log.
     pub fn name_again(&mut self) {
         self.named.fill(None);
     }
@@ -188,7 +188,7 @@ fn name(out: &mut Vec<u8>, id: SeriesId, labels: &Labels) {
 }
 
 impl<D: Disk> SeriesLog<D> {
-    /// Opens the log in `disk`, and puts what it holds into the head.
+    /// Opens the log in `disk` and replays it into the head.
     pub fn open(
         disk: D,
         options: Options,
@@ -197,8 +197,8 @@ impl<D: Disk> SeriesLog<D> {
         SeriesLog::open_spilling(disk, options, head, None)
     }
 
-    /// The same, but what is in files already (see [`Spill`]) is not taken from the log; and
-    /// moves chunks out of memory meanwhile.
+    /// Like [`SeriesLog::open`], but reuses the chunks already in `spill` instead of replaying
+    /// them, and spills further chunks during replay. See [`Spill`].
     pub fn open_spilling(
         disk: D,
         options: Options,
@@ -223,15 +223,16 @@ impl<D: Disk> SeriesLog<D> {
         Ok((SeriesLog { journal, segments }, recovered))
     }
 
-    /// Opens the log to write on, after it failed: what it holds is in the head.
+    /// Reopens the log for writing after a failure. Nothing is replayed, since the head already has
+    /// the samples.
     pub fn reopen(disk: D, options: Options, newest: i64) -> Result<SeriesLog<D>, JournalError> {
         let (journal, _) = Journal::open_each(disk, 0, options, |_, _| {})?;
         let segments = journal.segments().iter().map(|segment| (*segment, newest)).collect();
         Ok(SeriesLog { journal, segments })
     }
 
-    /// Makes a batch durable, and drops segments of which all is older than `oldest`: what
-    /// is in blocks.
+    /// Writes a batch durably, and deletes segments whose samples are all before `oldest` and thus
+    /// in blocks.
     pub fn write(&mut self, batch: &Batch, oldest: i64) -> Result<(), JournalError> {
         for record in &batch.records {
             let segment = self.journal.append([(0, &record[..])].into_iter())?;
@@ -248,14 +249,14 @@ impl<D: Disk> SeriesLog<D> {
         Ok(())
     }
 
-    /// Gives the disk back.
+    /// Closes the log and returns its disk.
     pub fn into_disk(self) -> D {
         self.journal.into_disk()
     }
 }
 
-/// Opens a journal and hands out the records of each segment, while a thread of its own reads
-/// the next one: no more than three segments are in memory.
+/// Opens a journal and passes each segment's records to `take`, while another thread reads ahead.
+/// At most three segments are in memory.
 fn read_ahead<D: Disk>(
     disk: D,
     options: Options,
@@ -271,7 +272,7 @@ fn read_ahead<D: Disk>(
                 }
                 filling.1.push(record.bytes);
             });
-            // Whoever takes them waits for the end: only a panic there makes this fail.
+            // The receiver drains the channel, so this fails only if it panicked.
             let _ = read.send(filling);
             opened
         });

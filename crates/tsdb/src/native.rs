@@ -1,5 +1,5 @@
-//! The histograms of a series in the head, beside its numbers. Their chunks stay in memory
-//! until they are in a block. They are taken in order only.
+//! Native histograms in the head, stored alongside a series' float samples. They must arrive in
+//! order, and their chunks stay in memory until they are in a block.
 
 use crate::chunk::{Corrupt, Sealed};
 use crate::head::{Entry, Head, SeriesId, Taken};
@@ -10,10 +10,10 @@ use std::sync::Arc;
 use synod_base::codec::{Malformed, Reader, put_varint};
 use synod_promql::{Histogram, HistogramSample, ResetHint, STALE, Sample};
 
-/// A chunk of histograms that is read, with its encoding.
+/// A histogram chunk with its encoding.
 pub(crate) type Coded = (u8, Held);
 
-/// See the file's header.
+/// The histogram chunks of one series.
 #[derive(Debug, Default)]
 pub(crate) struct Native {
     open: Option<HistogramChunk>,
@@ -32,14 +32,14 @@ impl Native {
         open.or(self.sealed.last().map(|(_, c)| c.last))
     }
 
-    /// How many chunks, and bytes of memory that they take.
+    /// Returns the number of chunks and their memory usage in bytes.
     pub fn size(&self) -> (usize, usize) {
         let sealed = self.sealed.iter().map(|(_, c)| c.data.len()).sum::<usize>();
         let open = self.open.as_ref().map_or(0, HistogramChunk::memory);
         (self.sealed.len() + usize::from(self.open.is_some()), sealed + open)
     }
 
-    /// What comes next goes into another chunk.
+    /// Seals the open chunk, so that the next sample starts a new one.
     fn close(&mut self) {
         self.sealed.extend(self.open.take().map(HistogramChunk::seal));
     }
@@ -55,8 +55,8 @@ impl Native {
         self.open = Some(HistogramChunk::new(at, histogram.clone()));
     }
 
-    /// What is known of a reset before the next: what its sender says of one counts; that
-    /// there was none does not, since something between may be lost.
+    /// Sets the counter reset hint of `next`. A sender's "reset" is trusted, but its "no reset" is
+    /// recomputed, since samples in between may have been lost.
     fn hinted(&self, mut next: Arc<Histogram>) -> Arc<Histogram> {
         if matches!(next.hint, ResetHint::Gauge | ResetHint::Reset) {
             return next;
@@ -74,7 +74,7 @@ impl Native {
         next
     }
 
-    /// Copies of the chunks that lie in `from..=to`, or whole within it.
+    /// Copies the chunks that overlap `from..=to` or, with `whole`, lie entirely within it.
     pub fn chunks(&self, from: i64, to: i64, whole: bool) -> Vec<Coded> {
         let open = self.open.iter().map(|c| (c.kind(), c.first_at(), c.last_at(), c.data()));
         let sealed = self.sealed.iter().map(|(kind, c)| (*kind, c.first, c.last, &*c.data));
@@ -86,19 +86,19 @@ impl Native {
         all.map(|(kind, first, last, data)| (kind, Held::new(first, last, data))).collect()
     }
 
-    /// Whether there may be samples in `from..=to`.
+    /// Returns whether there may be samples in `from..=to`.
     pub fn overlaps(&self, from: i64, to: i64) -> bool {
         let open = self.open.iter().any(|c| c.first_at() <= to && c.last_at() >= from);
         open || self.sealed.iter().any(|(_, c)| c.first <= to && c.last >= from)
     }
 
-    /// Where its chunks begin.
+    /// Returns the first timestamp of each chunk.
     pub fn firsts(&self) -> impl Iterator<Item = i64> + '_ {
         let open = self.open.iter().map(HistogramChunk::first_at);
         self.sealed.iter().map(|(_, c)| c.first).chain(open)
     }
 
-    /// Drops chunks of which all is older. Gives how many, and bytes, are gone.
+    /// Drops the chunks that end before `until`. Returns their number and the bytes freed.
     pub fn trim(&mut self, until: i64) -> (usize, usize) {
         let before = self.size();
         self.sealed.retain(|(_, c)| c.last >= until);
@@ -109,15 +109,15 @@ impl Native {
 }
 
 impl Entry {
-    /// The newest sample's time of either kind, late ones not counted.
+    /// Returns the timestamp of the newest in-order float or histogram.
     fn last_at(&self) -> Option<i64> {
         let open = self.open.as_ref().map(|c| c.last().at);
         let number = open.or(self.sealed.last().map(|c| c.last));
         number.max(self.native.as_ref().and_then(|native| native.last_at()))
     }
 
-    /// Before a number is appended to a series that has histograms. Gives how many bytes of
-    /// memory are free by that.
+    /// Prepares a series with histograms for a float sample by checking the order and sealing the
+    /// histogram chunk. Returns the bytes freed.
     pub(crate) fn before_number(&mut self, at: i64) -> Result<usize, Refused> {
         if self.open.is_none() && self.last_at().is_some_and(|last| at <= last) {
             return Err(Refused::OutOfOrder);
@@ -126,7 +126,7 @@ impl Entry {
             if native.last_at().is_some_and(|last| at <= last) {
                 return Err(Refused::OutOfOrder);
             }
-            // Chunks of one series are not to overlap.
+            // The chunks of a series must not overlap.
             let before = native.size().1;
             native.close();
             return Ok(before - native.size().1);
@@ -136,7 +136,7 @@ impl Entry {
 }
 
 impl Head {
-    /// Appends a histogram. One that comes late is refused.
+    /// Appends a histogram. Out-of-order histograms are rejected.
     pub fn append_histogram(
         &mut self,
         id: SeriesId,
@@ -162,7 +162,7 @@ impl Head {
         if let Some(most) = full {
             return Err(Refused::Full(most));
         }
-        // Chunks of one series are not to overlap.
+        // The chunks of a series must not overlap.
         let closed = entry.open.take();
         let before = native.size();
         let histogram = native.hinted(histogram.clone());
@@ -177,8 +177,8 @@ impl Head {
     }
 }
 
-/// The samples of chunks of histograms in `from..=to`; where the series ended goes to the
-/// numbers. Says whether all could be read.
+/// Decodes the histograms in `from..=to`. Staleness markers go to `numbers`. Returns whether all
+/// schemas are known.
 pub(crate) fn read(
     chunks: &[(u8, &[u8])],
     (from, to): (i64, i64),
@@ -198,13 +198,13 @@ pub(crate) fn read(
     Ok(known)
 }
 
-/// Whether an encoding is one of histograms.
+/// Returns whether `encoding` is a histogram encoding.
 pub(crate) fn is_native(encoding: u8) -> bool {
     encoding == WHOLE || encoding == FLOAT
 }
 
-/// Histograms of several sources as one run: ascending, of two of one time the first. What
-/// was known of resets is not known any more where they were put together.
+/// Sorts histograms by timestamp, keeping the first of any duplicates. If they were not already in
+/// order, "no reset" hints become unknown.
 pub(crate) fn merged(mut all: Vec<HistogramSample>) -> Vec<HistogramSample> {
     if !all.is_sorted_by(|a, b| a.at < b.at) {
         all.sort_by_key(|h| h.at);
@@ -219,7 +219,7 @@ pub(crate) fn merged(mut all: Vec<HistogramSample>) -> Vec<HistogramSample> {
     all
 }
 
-/// Chunks of ascending histograms, with their encodings.
+/// Encodes sorted histograms into chunks, each with its encoding.
 pub(crate) fn packed(histograms: &[HistogramSample]) -> Vec<(u8, Sealed)> {
     let mut native = Native::default();
     for sample in histograms {
@@ -229,7 +229,7 @@ pub(crate) fn packed(histograms: &[HistogramSample]) -> Vec<(u8, Sealed)> {
     native.sealed
 }
 
-/// As the log has one.
+/// Encodes a histogram for the log.
 pub(crate) fn put(out: &mut Vec<u8>, h: &Histogram) {
     let zigzag = |v: i32| u64::from(((v << 1) ^ (v >> 31)) as u32);
     out.push(match h.hint {
@@ -255,7 +255,7 @@ pub(crate) fn put(out: &mut Vec<u8>, h: &Histogram) {
     }
 }
 
-/// Its bytes with the lowest ones left out that are zero, and before them how many are left.
+/// Writes a length byte, then the float's big-endian bytes without trailing zero bytes.
 fn put_number(out: &mut Vec<u8>, v: f64) {
     let len = 8 - v.to_bits().trailing_zeros() as usize / 8;
     out.push(len as u8);
@@ -270,7 +270,7 @@ fn get_number(r: &mut Reader) -> Result<f64, Malformed> {
     Ok(f64::from_bits(bits))
 }
 
-/// Reads one of the log.
+/// Decodes a histogram from the log.
 pub(crate) fn get(r: &mut Reader) -> Result<Histogram, Malformed> {
     let unzigzag = |raw: u64| (raw as u32 >> 1) as i32 ^ -((raw & 1) as i32);
     let mut h = Histogram {

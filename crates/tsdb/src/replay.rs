@@ -1,9 +1,8 @@
-//! Bringing back what a log holds. One thread reads (`log.rs`), one decodes, others append.
-//! Most of what a sample costs is the wait for its series' chunk to come from memory: so
-//! samples are gathered, and those of one series appended together. What is in files
-//! already (`found.rs`) is passed over.
+//! Log replay. One thread reads (`log.rs`), one decodes, and several append. The main cost of a
+//! sample is the cache miss on its series' chunk, so samples are batched and appended series by
+//! series. Samples already in spill files (`found.rs`) are skipped.
 //!
-//! **Invariants**: a series is one appender's, and its samples go there in their order.
+//! **Invariants**: each series belongs to one appender, which receives its samples in order.
 
 use crate::found::{Cover, Found};
 use crate::head::{Head, SeriesId};
@@ -21,25 +20,25 @@ use std::thread::{ScopedJoinHandle, available_parallelism, scope};
 use synod_base::codec::{Malformed, Reader};
 use synod_promql::{Histogram, Labels, Sample};
 
-/// Appenders, at most.
+/// Maximum number of appender threads.
 const APPENDERS_MAX: usize = 4;
-/// Samples that go to an appender at a time (6 MiB), and how many such lots wait for it.
+/// Samples per batch sent to an appender (6 MiB). `LOTS_MAX` batches may be queued.
 const LOT: usize = 1 << 18;
 const LOT_HISTOGRAMS: usize = 1 << 12;
 const LOTS_MAX: usize = 1;
-/// Chunks are moved out of memory when there are so many more bytes of them.
+/// Chunks are spilled whenever their memory has grown by this many bytes.
 const SPILL_BYTES: usize = 16 << 20;
-/// Numbers of series that are believed.
+/// Sanity limit on series numbers.
 const NUMBER_MAX: usize = 1 << 26;
 
-/// Samples for one appender, of its own series by their numbers there.
+/// A batch of samples for one appender, keyed by shard-local series number.
 struct Lot {
     late: bool,
     samples: Vec<(u32, Sample)>,
     histograms: Vec<(u32, i64, Arc<Histogram>)>,
 }
 
-/// Where the samples of some series go.
+/// A handle to the thread that appends one shard of the series.
 struct Appender<'scope> {
     lots: SyncSender<Lot>,
     filling: Lot,
@@ -65,12 +64,12 @@ impl Appender<'_> {
     fn flush(&mut self) {
         let histograms = std::mem::take(&mut self.filling.histograms);
         let samples = std::mem::replace(&mut self.filling.samples, Vec::with_capacity(LOT));
-        // If it has ended, its panic is told when it is waited for.
+        // If the thread has exited, its panic is propagated on join.
         let _ = self.lots.send(Lot { late: self.filling.late, samples, histograms });
     }
 }
 
-/// Appends lots until there are no more.
+/// Appends batches until the channel closes.
 fn append(
     shard: (usize, usize),
     limits: Limits,
@@ -81,7 +80,7 @@ fn append(
     let (mut recovered, mut spilled_at) = (Recovered::default(), 0);
     let mut head = Head::part(limits, floor);
     for Lot { late, mut samples, mut histograms } in lots {
-        // Stable: a series' samples stay in their order, which is that of their times.
+        // The sort is stable, so each series' samples stay in time order.
         samples.sort_by_key(|(number, _)| *number);
         histograms.sort_by_key(|(number, ..)| *number);
         let mut histograms = histograms.into_iter().peekable();
@@ -106,7 +105,7 @@ fn append(
         natives(&mut head, &mut recovered, (u32::MAX, i64::MAX));
         if head.stats().chunk_bytes > spilled_at + SPILL_BYTES {
             let mut spill = spill.lock().unwrap_or_else(PoisonError::into_inner);
-            // What cannot be written stays in memory: whoever opens it tells.
+            // Chunks that cannot be written stay in memory, and the owner reports spill errors.
             let _ = spill.as_mut().map(|spill| spill.run_alone(&mut head, shard));
             spilled_at = head.stats().chunk_bytes;
         }
@@ -114,7 +113,7 @@ fn append(
     (head, recovered)
 }
 
-/// Puts records into a head as `run` hands them over.
+/// Replays into `head` the records that `run` supplies.
 pub(crate) fn replay<R>(
     head: &mut Head,
     found: &mut Found,
@@ -143,18 +142,18 @@ pub(crate) fn replay<R>(
     })
 }
 
-/// See the file's header.
+/// Decodes log records and distributes their samples to the appenders.
 pub(crate) struct Replay<'head, 'scope> {
-    /// All series, without their samples.
+    /// Holds all series during replay, but not yet their samples.
     head: &'head mut Head,
     found: &'head mut Found,
-    /// What numbers mean; `None`: nothing, or the head does not take it.
+    /// Series by log number. `None` if the number is undefined or the head rejected the series.
     known: Vec<Option<SeriesId>>,
-    /// Where in the text the labels of numbers are, as the log has them: most are named
-    /// again and again.
+    /// For each log number, the range of its encoded labels in `text`. Detects repeated
+    /// definitions, which are common.
     named: Vec<Range<usize>>,
     text: Vec<u8>,
-    /// By slot of a series: what of it is in files.
+    /// For each slot, the samples covered by spill files.
     covers: Vec<Cover>,
     appenders: Vec<Appender<'scope>>,
     newest: i64,
@@ -162,10 +161,10 @@ pub(crate) struct Replay<'head, 'scope> {
 }
 
 impl Replay<'_, '_> {
-    /// Takes a record; gives the newest sample's time so far.
+    /// Replays a record and returns the newest timestamp so far.
     pub fn record(&mut self, record: Bytes) -> i64 {
         if self.read(&record).is_err() {
-            // The journal's checksum held: this is not damage but another format.
+            // The journal's checksum passed, so this is an unknown format and not corruption.
             self.recovered.skipped += 1;
         }
         self.newest
@@ -193,7 +192,7 @@ impl Replay<'_, '_> {
         Ok(())
     }
 
-    /// Gives how many bytes it took; `None`: it is none.
+    /// Reads a series definition. Returns the bytes consumed, or `None` if it is malformed.
     fn series(&mut self, bytes: &[u8]) -> Option<usize> {
         let rest = &mut &*bytes;
         let number = usize::try_from(varint(rest)?).ok().filter(|n| *n <= NUMBER_MAX)?;
@@ -219,14 +218,14 @@ impl Replay<'_, '_> {
             && id.number() as usize >= self.covers.len()
             && !self.found.is_empty()
         {
-            // Slots are given in their order: this one's series is new.
+            // Slots are assigned in order, so this series is new.
             self.covers.resize(id.number() as usize, Cover::NONE);
             self.covers.push(self.found.cover(name));
         }
         Some(len)
     }
 
-    /// Gives how many bytes it took.
+    /// Reads a histograms entry and returns the bytes consumed.
     fn histograms(&mut self, bytes: Bytes) -> Result<usize, Malformed> {
         let (total, mut r) = (bytes.len(), Reader::new(bytes));
         let at = unzigzag(r.varint("time")?);
@@ -254,7 +253,7 @@ impl Replay<'_, '_> {
         Ok(total - r.remaining())
     }
 
-    /// Gives how many bytes are left; `None`: it ends within.
+    /// Reads a samples entry. Returns the bytes remaining, or `None` if it is truncated.
     fn samples(&mut self, late: bool, bytes: &[u8]) -> Option<usize> {
         let rest = &mut &*bytes;
         let at = unzigzag(varint(rest)?);
@@ -285,7 +284,7 @@ impl Replay<'_, '_> {
             self.appenders[slot % shards].put(late, (slot / shards) as u32, Sample { at, value });
         }
         if late {
-            // The next block to be cut takes them: until then the log has to stay.
+            // Out-of-order samples go into the next cut, so the segment must be kept until then.
             self.newest = self.newest.max(self.head.floor());
         }
         if !in_blocks {
@@ -294,11 +293,11 @@ impl Replay<'_, '_> {
         Some(rest.len())
     }
 
-    /// Waits for the appenders, and takes over what they have.
+    /// Joins the appenders and merges their shards into the head.
     fn end(self) -> Recovered {
         let (shards, mut recovered) = (self.appenders.len(), self.recovered);
         recovered.samples += recovered.in_files;
-        // Each ends with its channel: all of them before the first is waited for.
+        // Close all channels before joining any thread, so that the appenders finish in parallel.
         let threads: Vec<_> = self
             .appenders
             .into_iter()
@@ -324,7 +323,7 @@ impl Replay<'_, '_> {
     }
 }
 
-/// A text with its length before it.
+/// Reads a length-prefixed string.
 fn text<'a>(rest: &mut &'a [u8]) -> Option<&'a str> {
     let len = usize::try_from(varint(rest)?).ok()?;
     let (text, more) = rest.split_at_checked(len)?;

@@ -1,12 +1,11 @@
-//! Full chunks of the head go to files instead of memory, and what is in the others goes there
-//! too from time to time. A later life takes from the files what it would else take from the
-//! log (`found.rs`), so that a start is quick; no crash needs them.
+//! Moves the head's full chunks from memory to files, and periodically writes open chunks too. A
+//! later run loads these chunks instead of replaying their samples from the log (`found.rs`), which
+//! speeds up startup. Crash recovery does not depend on them.
 //!
 //! **Invariants**
-//! - A chunk leaves memory when its file is synced.
-//! - A life writes to files of its own.
-//! - The log still has all that is in the files: they may be lost or damaged at any time
-//!   between two lives.
+//! - A chunk leaves memory only after its file is synced, except during log replay.
+//! - Each run writes only to its own files.
+//! - The log still has everything in the files, so they may be lost or corrupted between runs.
 
 use crate::chunk_file::{BODY_MAX, MAGIC, put_chunk, put_name};
 use crate::found::{Found, OldFile, file_name};
@@ -21,20 +20,20 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 use synod_promql::Labels;
 
-/// Series that are looked at under one lock.
+/// Number of series scanned per lock acquisition.
 const LOOK: usize = 4_096;
-/// A chunk that is appended to is written when so many more samples are in it.
+/// An open chunk is written once it has this many unwritten samples.
 const MORE: usize = 60;
 
-/// See the file's header.
+/// The spill files of a head.
 #[derive(Debug)]
 pub struct Spill {
     folder: PathBuf,
-    /// Which life of the folder this is.
+    /// Number of the current run in this directory.
     life: u64,
-    /// By where the block begins that their chunks go into.
+    /// This run's files, by the start time of their chunks' block.
     files: BTreeMap<i64, SpillFile>,
-    /// Those of earlier lives.
+    /// Files from earlier runs.
     old: Vec<OldFile>,
     found: Found,
 }
@@ -45,36 +44,37 @@ struct SpillFile {
     path: PathBuf,
     len: u64,
     synced: bool,
-    /// By slot of a series: one more than the life that is named in it.
+    /// For each slot, one plus the generation of the series whose labels are in the file.
     named: Vec<u32>,
-    /// Series with chunks in it that could not be named yet.
+    /// Series that have chunks in the file but whose labels are not yet written.
     unnamed: Vec<SeriesId>,
 }
 
-/// Which chunk of a series.
+/// The position of a chunk within its series.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Place {
-    /// One of those to which nothing more comes.
+    /// The sealed chunk at this index.
     Sealed(usize),
-    /// The one that is appended to, with so many samples.
+    /// The open chunk, with its number of samples.
     Open(usize),
 }
 
-/// A chunk that is written to a file.
+/// A chunk about to be spilled.
 struct Moving {
     id: SeriesId,
     place: Place,
     chunk: Held,
-    /// Whether another life may take it.
+    /// Whether a later run may use the chunk for recovery.
     comes_back: bool,
 }
 
-/// Chunks that are in files now, and where in the head they belong.
+/// Spilled chunks with their positions in the head.
 type Moved = Vec<(SeriesId, Place, Held)>;
 
 impl Spill {
-    /// Finds what earlier lives left in this folder, making it if need be. A folder that
-    /// cannot be read is made anew: what this life does not know no later one may find.
+    /// Opens the directory, creating it if needed, and indexes the files of earlier runs. An
+    /// unreadable directory is recreated, so that no later run finds files that this run did not
+    /// see.
     pub fn open(folder: &Path) -> io::Result<Spill> {
         std::fs::create_dir_all(folder)?;
         let (found, life) = Found::read(folder).or_else(|e| {
@@ -86,7 +86,8 @@ impl Spill {
         Ok(Spill { folder, life, files: BTreeMap::new(), old: Vec::new(), found })
     }
 
-    /// What could not be read of the files of earlier lives, until a log was opened with it.
+    /// Describes the unreadable data in files from earlier runs. Empty once a log has been opened
+    /// with this `Spill`.
     pub fn damage(&self) -> &[String] {
         &self.found.damage
     }
@@ -95,8 +96,8 @@ impl Spill {
         std::mem::take(&mut self.found)
     }
 
-    /// The log is read. What it did not know all of must not be found again; if it could
-    /// not be read, that is everything.
+    /// Deletes the files that the log did not fully confirm, so that no later run finds them. If
+    /// the log was unreadable, deletes all files.
     pub(crate) fn keep(&mut self, found: Found, log_is_read: bool) {
         let (known, unknown) = found.into_files();
         self.old = known;
@@ -106,12 +107,12 @@ impl Spill {
         if !log_is_read {
             self.forget(i64::MAX, 0);
         }
-        // Else the loss of power would bring them back.
+        // Sync the deletions, or a power loss could bring the files back.
         let _ = File::open(&self.folder).and_then(|folder| folder.sync_all());
     }
 
-    /// Moves what it can out of memory; gives how many chunks. What cannot be written stays
-    /// in memory.
+    /// Spills chunks and returns how many left memory. Chunks that cannot be written stay in
+    /// memory.
     pub fn run(&mut self, head: &RwLock<Head>) -> io::Result<usize> {
         let (mut at, mut end, mut moved, mut done) = (0, 1, Vec::new(), Ok(()));
         while at < end && done.is_ok() {
@@ -132,7 +133,7 @@ impl Spill {
         done.map(|()| full.count())
     }
 
-    /// The same for a part of a head that is brought back. Its series are named later.
+    /// Spills the sealed chunks of a replay shard. Their labels are written later.
     pub(crate) fn run_alone(&mut self, part: &mut Head, shard: (usize, usize)) -> io::Result<()> {
         let range = part.limits().block_range;
         for at in (0..part.slots()).step_by(LOOK) {
@@ -148,8 +149,8 @@ impl Spill {
         Ok(())
     }
 
-    /// The series of these chunks whose names are not in their files yet, and others that
-    /// had to wait.
+    /// Returns the series whose labels still need writing: those of `moving`, and those deferred
+    /// earlier.
     fn names(&mut self, head: &Head, moving: &[Moving]) -> Vec<(i64, SeriesId, Labels)> {
         let range = head.limits().block_range;
         let waiting = self.files.iter_mut().flat_map(|(begin, file)| {
@@ -195,7 +196,7 @@ impl Spill {
             for one in &moving {
                 let chunk = &one.chunk;
                 let data = chunk.bytes(&mut unused)?;
-                // What does not fit any more stays in memory.
+                // Chunks that would exceed the file's size limit stay in memory.
                 if file.len + (bytes.len() + BODY_MAX) as u64 > u64::from(u32::MAX) {
                     break;
                 }
@@ -231,15 +232,15 @@ impl Spill {
         Ok(())
     }
 
-    /// Drops the files of what is older: no head has it any more. Whoever reads one still
-    /// can.
+    /// Deletes the files of block ranges that end by `floor`, which the head no longer references.
+    /// Readers with an open handle are unaffected.
     pub fn forget(&mut self, floor: i64, range: i64) {
         let goes = |begin: i64| begin.saturating_add(range) <= floor;
         self.files.extract_if(.., |begin, _| goes(*begin)).for_each(|(_, f)| remove(&f.path));
         self.old.extract_if(.., |file| goes(file.begin)).for_each(|file| remove(&file.path));
     }
 
-    /// Bytes of its files.
+    /// Returns the total size of the spill files.
     pub fn bytes(&self) -> u64 {
         let old = self.old.iter().map(|file| file.len);
         self.files.values().map(|file| file.len).chain(old).sum()
@@ -280,16 +281,17 @@ fn block_of(at: i64, range: i64) -> i64 {
     at.div_euclid(range).saturating_mul(range)
 }
 
-/// It would be in the way of nothing: what is in it is older than what a start looks for.
+/// Deletes a file and ignores errors. A leftover whose chunks predate the floor is ignored at
+/// startup.
 fn remove(path: &Path) {
     let _ = std::fs::remove_file(path);
 }
 
-/// What of these slots' series is in memory and goes to files.
+/// Returns the in-memory chunks in `slots` that should be spilled.
 fn to_write(head: &Head, slots: std::ops::Range<usize>) -> Vec<Moving> {
     let mut moving = Vec::new();
     head.each(slots, |id, entry| {
-        // Where histograms lie between numbers, the log tells how.
+        // A series that mixes histograms and floats must be recovered from the log.
         let comes_back = entry.native.is_none();
         for (place, chunk) in entry.sealed.iter().enumerate() {
             if chunk.memory() > 0 {

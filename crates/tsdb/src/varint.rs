@@ -1,8 +1,8 @@
-//! Numbers of the log and of files of chunks, of which there are millions.
+//! Fast integer codecs for the log and the spill files, which contain millions of values.
 
 use synod_base::codec::put_varint;
 
-/// Times, and how far numbers are apart.
+/// Zigzag-encodes a timestamp or delta.
 pub(crate) fn zigzag(v: i64) -> u64 {
     ((v << 1) ^ (v >> 63)) as u64
 }
@@ -15,7 +15,8 @@ pub(crate) fn put_zigzag(out: &mut Vec<u8>, v: i64) {
     put_varint(out, zigzag(v));
 }
 
-/// As `Reader::varint` of the codec, of a slice. `None`: it ends within.
+/// Reads a varint from a slice, like the codec's `Reader::varint`. Returns `None` if it is
+/// truncated or overflows.
 #[inline]
 pub(crate) fn varint(rest: &mut &[u8]) -> Option<u64> {
     if let [byte @ 0..0x80, more @ ..] = *rest {
@@ -40,7 +41,7 @@ fn long_varint(rest: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// The highest `len` bytes (8 at most) of a value.
+/// Reads the `len` most significant bytes of a value, at most 8. The other bytes are zero.
 #[inline]
 pub(crate) fn bits(rest: &mut &[u8], len: usize) -> Option<u64> {
     let len = len.min(8);

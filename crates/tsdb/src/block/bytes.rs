@@ -1,5 +1,4 @@
-//! Bytes of a block's files: reading with offsets, and the numbers that are in them
-//! (big-endian, and varints as Go writes them).
+//! Low-level access to block files: positional reads, big-endian integers and Go-style varints.
 
 use std::fmt;
 use std::fs::File;
@@ -7,16 +6,16 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// Why something of a block cannot be read.
+/// An error from reading or writing a block.
 #[derive(Debug)]
 pub enum Fault {
-    /// The system says so.
+    /// An I/O error.
     Io(io::Error),
-    /// The bytes are not what was written.
+    /// The data is corrupt.
     Damaged(String),
-    /// A query asks for more samples than it may have.
+    /// A query exceeded its sample limit.
     TooMany,
-    /// The node ends.
+    /// The node is shutting down.
     Stopped,
 }
 
@@ -45,21 +44,21 @@ pub(crate) fn damaged<T>(what: impl Into<String>) -> Result<T, Fault> {
     Err(Fault::Damaged(what.into()))
 }
 
-/// Something to read at offsets.
+/// A source that supports positional reads.
 pub trait ReadAt: Send + Sync {
-    /// Its bytes.
+    /// Returns the length in bytes.
     fn len(&self) -> u64;
 
-    /// Whether there are none.
+    /// Returns whether the source is empty.
     fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Fills the buffer from the bytes at an offset.
+    /// Fills `buffer` with the bytes at `offset`.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 }
 
-/// A file that does not change.
+/// An immutable file.
 #[derive(Debug)]
 pub struct FileAt {
     file: File,
@@ -67,7 +66,7 @@ pub struct FileAt {
 }
 
 impl FileAt {
-    /// Opens it.
+    /// Opens the file for reading.
     pub fn open(path: &Path) -> io::Result<FileAt> {
         let file = File::open(path)?;
         let len = file.metadata()?.len();
@@ -98,7 +97,7 @@ impl ReadAt for Vec<u8> {
     }
 }
 
-/// Bytes of a source, checked to be there before memory is taken for them.
+/// Reads `len` bytes at `offset`, checking the bounds before allocating.
 pub(crate) fn read(source: &impl ReadAt, offset: u64, len: u64) -> Result<Vec<u8>, Fault> {
     if offset.checked_add(len).is_none_or(|end| end > source.len()) {
         return damaged(format!("{len} bytes at {offset} are beyond the file's end"));
@@ -108,12 +107,12 @@ pub(crate) fn read(source: &impl ReadAt, offset: u64, len: u64) -> Result<Vec<u8
     Ok(bytes)
 }
 
-/// A part of a source, so that what stands one behind the other is read at once.
+/// A read-ahead buffer that combines sequential reads.
 #[derive(Default)]
 pub(crate) struct Window {
     begin: u64,
     bytes: Vec<u8>,
-    /// How much is read at once: more when one read follows the other.
+    /// Read-ahead size, which grows while reads are sequential.
     reach: usize,
 }
 
@@ -121,7 +120,7 @@ impl Window {
     const REACH_MIN: usize = 4 << 10;
     const REACH_MAX: usize = 256 << 10;
 
-    /// At least `len` bytes at `offset`, or as many as there are.
+    /// Returns at least `len` bytes at `offset`, or fewer at the end of the source.
     pub fn get(&mut self, source: &impl ReadAt, offset: u64, len: usize) -> Result<&[u8], Fault> {
         if offset > source.len() {
             return damaged(format!("{offset} is beyond the file's end"));
@@ -142,7 +141,7 @@ impl Window {
     }
 }
 
-/// Reads numbers and texts.
+/// Decodes integers and strings from a byte slice.
 #[derive(Clone, Copy)]
 pub(crate) struct Cursor<'a>(pub &'a [u8]);
 

@@ -1,4 +1,4 @@
-//! The files of a block's chunks.
+//! A block's chunk segment files.
 
 use super::bytes::{Cursor, Fault, FileAt, ReadAt, Window, damaged};
 use std::path::Path;
@@ -6,22 +6,22 @@ use synod_base::crc32c;
 
 const MAGIC: u32 = 0x85bd_40dd;
 const VERSION: u8 = 1;
-/// Bytes before the first chunk.
+/// Length of the file header.
 pub(crate) const HEADER_LEN: usize = 8;
-/// Bytes of a chunk, at most.
+/// Maximum size of a chunk.
 pub(crate) const CHUNK_BYTES_MAX: u64 = 16 << 20;
 
 /// The encoding of [`crate::Chunk`].
 pub(crate) const XOR: u8 = 1;
 
-/// Bytes that a chunk takes in a file, with so many of data: their number, the encoding, the
-/// data, the checksum.
+/// Returns the on-disk size of a chunk with `data` payload bytes: length prefix, encoding, payload
+/// and checksum.
 pub(crate) fn size_of_chunk(data: u64) -> u64 {
     let bits = u64::from(data.max(1).ilog2()) + 1;
     bits.div_ceil(7) + 1 + data + 4
 }
 
-/// The file of this number, from 1.
+/// Returns the name of the file with this 1-based number.
 pub(crate) fn name(number: u32) -> String {
     format!("{number:06}")
 }
@@ -33,7 +33,7 @@ pub(crate) fn header() -> [u8; HEADER_LEN] {
     header
 }
 
-/// Opens the files of chunks in this folder.
+/// Opens the chunk files in a directory.
 pub(crate) fn open(folder: &Path) -> Result<Vec<FileAt>, Fault> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(folder)? {
@@ -53,7 +53,7 @@ pub(crate) fn open(folder: &Path) -> Result<Vec<FileAt>, Fault> {
     Ok(files)
 }
 
-/// Whether a file of chunks begins as it should.
+/// Validates the header of a chunk file.
 pub fn check(file: &impl ReadAt) -> Result<(), Fault> {
     let bytes = super::bytes::read(file, 0, HEADER_LEN as u64)?;
     let mut cursor = Cursor(&bytes);
@@ -64,11 +64,11 @@ pub fn check(file: &impl ReadAt) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Reads chunks, those that stand near each other at once.
+/// Reads chunks through a read-ahead buffer.
 pub(crate) struct ChunkWalk<'a, R> {
     files: &'a [R],
     window: Window,
-    /// The file that the window is of.
+    /// Index of the file that `window` buffers.
     file: u64,
 }
 
@@ -77,7 +77,7 @@ impl<'a, R: ReadAt> ChunkWalk<'a, R> {
         ChunkWalk { files, window: Window::default(), file: 0 }
     }
 
-    /// Encoding and data of the chunk at a reference.
+    /// Returns the encoding and data of the chunk at reference `at`.
     pub fn get(&mut self, at: u64) -> Result<(u8, &[u8]), Fault> {
         let (number, offset) = (at >> 32, at & u64::from(u32::MAX));
         let Some(file) = self.files.get(number as usize) else {

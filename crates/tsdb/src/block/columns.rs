@@ -1,21 +1,21 @@
-//! The samples of a chunk as two columns, in fewer bits than the chunk has: times, and values
-//! as whole numbers of one decimal place. 12.5 and 12.75 are 1250 and 1275 of two places.
-//! Only what gives the chunk's very bytes again is written so.
+//! Columnar encoding of a chunk, smaller than XOR: one column of timestamps, and one of values as
+//! integers with a shared decimal scale. For example, 12.5 and 12.75 become 1250 and 1275 with two
+//! decimal places. A chunk is encoded this way only if it round-trips byte for byte.
 //!
-//! A column is its first number, a step, and how far each next number is from where steps
-//! lead. Either the step stays (counters, times), or it is the last one seen (what bends
-//! slowly). Distances are in Exp-Golomb codes: few bits for small ones, and one that is far
-//! off costs no more than twice its own.
+//! A column stores its first number, a step, and each later number's residual from the predicted
+//! value. The step is either constant (counters, timestamps) or the previous delta (slowly changing
+//! slopes). Residuals use Exp-Golomb codes, so small ones take few bits and an outlier costs at
+//! most twice its own length.
 
 use crate::bits::{Bits, Reader};
 use crate::chunk::{self, Chunk, Corrupt};
 use crate::varint::{unzigzag, zigzag};
 use synod_promql::Sample;
 
-/// Whole numbers up to here are exact as `f64`. Beyond it stand the values of [`SPECIAL`].
+/// Integers up to this value are exact in an `f64`. Larger ones index [`SPECIAL`].
 const WHOLE_MAX: i64 = 1 << 53;
-/// Values that are no decimals: the stale marker, what is not a number as Go and as others
-/// write it, the infinities, zero below zero.
+/// Non-decimal values: the staleness marker, Go's NaN, the common NaN, both infinities and negative
+/// zero.
 const SPECIAL: [u64; 6] = [
     0x7ff0_0000_0000_0002,
     0x7ff8_0000_0000_0001,
@@ -24,16 +24,16 @@ const SPECIAL: [u64; 6] = [
     0xfff0_0000_0000_0000,
     0x8000_0000_0000_0000,
 ];
-/// What a value is multiplied with. A whole number divided by an exact power of ten is the
-/// number that its digits say, since a division rounds once.
+/// Decimal scales. Dividing an integer by an exact power of ten rounds only once, so it yields the
+/// same float as parsing the decimal.
 const POWERS: [f64; 16] =
     [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15];
-/// In place of a code's width: all numbers are where steps lead, and take no bits.
+/// Width value meaning that all residuals are zero and take no bits.
 const STEADY: u32 = 63;
-/// Distances beyond are not written: their codes would not fit.
+/// Residuals must be below this limit for their codes to fit.
 const DISTANCE_MAX: u64 = 1 << 62;
 
-/// A value as a whole number, if it is one with these decimal places.
+/// Returns `value` scaled by `power` as an integer, if that is lossless.
 fn whole(value: f64, power: f64) -> Option<i64> {
     let scaled = (value * power).round();
     if scaled.abs() <= WHOLE_MAX as f64 {
@@ -46,7 +46,7 @@ fn whole(value: f64, power: f64) -> Option<i64> {
     Some(WHOLE_MAX + 1 + special as i64)
 }
 
-/// All values as whole numbers of as few places as will do, and these places.
+/// Returns the fewest decimal places that represent all values, and the scaled integers.
 fn wholes(samples: &[Sample]) -> Option<(usize, Vec<i64>)> {
     let mut places = 0;
     for sample in samples {
@@ -54,12 +54,12 @@ fn wholes(samples: &[Sample]) -> Option<(usize, Vec<i64>)> {
             places += 1;
         }
     }
-    // With more places than it needs a large one may be too large.
+    // A large value may overflow at the scale that another value needs.
     let all = samples.iter().map(|s| whole(s.value, POWERS[places])).collect::<Option<_>>()?;
     Some((places, all))
 }
 
-/// How a column is written.
+/// A candidate encoding of a column.
 struct Plan {
     bends: bool,
     step: i64,
@@ -90,7 +90,7 @@ impl Plan {
     }
 }
 
-/// The width with which codes take the fewest bits, and how many these are.
+/// Returns the code width that needs the fewest bits, and that number of bits.
 fn width_of(distances: &[u64]) -> (u32, u64) {
     if distances.iter().any(|d| *d >= DISTANCE_MAX) {
         return (0, u64::MAX);
@@ -102,7 +102,7 @@ fn width_of(distances: &[u64]) -> (u32, u64) {
         let all = distances.iter().map(|d| 2 * u64::from(((d >> width) + 1).ilog2()) + 1);
         all.sum::<u64>() + u64::from(width) * distances.len() as u64
     };
-    // Wider than the mean is never better.
+    // A width above that of the mean is never better.
     let mean: u64 = distances.iter().map(|d| d / distances.len() as u64 + 1).sum();
     let mut best = (mean.ilog2() + 2, u64::MAX);
     while let Some(width) = best.0.checked_sub(1) {
@@ -115,7 +115,7 @@ fn width_of(distances: &[u64]) -> (u32, u64) {
     best
 }
 
-/// Writes a column; `None`: some numbers are too far apart.
+/// Writes a column. Returns `None` if a residual is too large.
 fn put_column(out: &mut Bits, numbers: &[i64]) -> Option<()> {
     let steps: Vec<i64> = numbers.windows(2).map(|two| two[1].wrapping_sub(two[0])).collect();
     let (stays, bends) = (Plan::new(&steps, false), Plan::new(&steps, true));
@@ -133,7 +133,7 @@ fn put_column(out: &mut Bits, numbers: &[i64]) -> Option<()> {
     Some(())
 }
 
-/// Reads a column of so many numbers.
+/// Reads a column of `count` numbers.
 fn column(read: &mut Reader<'_>, count: usize, out: &mut Vec<i64>) -> Result<(), Corrupt> {
     let (bends, width) = (read.get(1)? == 1, read.get(6)? as u32);
     let (mut at, mut step) = (read.varint()?, read.varint()?);
@@ -149,8 +149,8 @@ fn column(read: &mut Reader<'_>, count: usize, out: &mut Vec<i64>) -> Result<(),
     Ok(())
 }
 
-/// The columns of an XOR chunk's bytes. `None`: they would not give the same bytes, or would
-/// not be shorter.
+/// Encodes an XOR chunk as columns. Returns `None` if the result would not round-trip or would not
+/// be smaller.
 pub(crate) fn pack(data: &[u8]) -> Option<Vec<u8>> {
     let samples = chunk::samples(data).ok()?;
     let (places, values) = wholes(&samples)?;
@@ -164,7 +164,7 @@ pub(crate) fn pack(data: &[u8]) -> Option<Vec<u8>> {
     (same && out.bytes.len() < data.len()).then_some(out.bytes)
 }
 
-/// Reads columns; its memory is used again.
+/// A column decoder with reusable buffers.
 #[derive(Default)]
 pub(crate) struct Columns {
     times: Vec<i64>,
@@ -172,7 +172,7 @@ pub(crate) struct Columns {
 }
 
 impl Columns {
-    /// Adds the samples in `from..=to`.
+    /// Appends the samples in `from..=to` to `out`.
     pub fn read(
         &mut self,
         data: &[u8],
@@ -193,7 +193,7 @@ impl Columns {
         Ok(())
     }
 
-    /// The bytes of the XOR chunk of which these columns were made.
+    /// Reconstructs the original XOR chunk from its columns.
     pub fn chunk(&mut self, data: &[u8]) -> Result<Box<[u8]>, Corrupt> {
         let mut samples = Vec::new();
         self.read(data, (i64::MIN, i64::MAX), &mut samples)?;
@@ -212,7 +212,7 @@ fn value(whole: i64, power: f64) -> f64 {
     if whole <= WHOLE_MAX {
         return whole as f64 / power;
     }
-    // Only damaged bytes name one that is not there.
+    // The index is out of range only in corrupt data.
     f64::from_bits(*SPECIAL.get((whole - WHOLE_MAX - 1) as usize).unwrap_or(&SPECIAL[0]))
 }
 

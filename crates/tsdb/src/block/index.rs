@@ -1,5 +1,5 @@
-//! A block's index (version 2 of Prometheus's format): symbols, series, postings. Of the
-//! tables only every so many entries are kept in memory; the rest is read when asked for.
+//! Reader for a block's index (Prometheus format version 2): symbols, series and postings. Only a
+//! sample of the table entries is kept in memory; the rest is read on demand.
 
 use super::bytes::{Cursor, Fault, ReadAt, Window, damaged, read};
 use crate::index::{FEW, Numbers, intersection};
@@ -12,57 +12,57 @@ use synod_promql::Matcher;
 pub(crate) const MAGIC: u32 = 0xbaaa_d700;
 pub(crate) const VERSION: u8 = 2;
 pub(crate) const TOC_LEN: u64 = 6 * 8 + 4;
-/// Of so many entries of a table one is kept in memory.
+/// One in this many table entries is kept in memory.
 const SAMPLED: u32 = 32;
-/// Bytes of a series' entry, at most.
+/// Maximum size of a series entry.
 const SERIES_BYTES_MAX: u64 = 64 << 20;
 
-/// Where a chunk is, and the times that it holds.
+/// The location and time range of a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ChunkRef {
-    /// Its first sample's time.
+    /// Timestamp of the first sample.
     pub min: i64,
-    /// Its last sample's time.
+    /// Timestamp of the last sample.
     pub max: i64,
-    /// The file's number from 0 in the upper half, the offset in it in the lower.
+    /// The 0-based file number in the upper 32 bits, and the offset in the lower 32.
     pub at: u64,
 }
 
-/// What the index says of a series.
+/// The index entry of a series.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SeriesEntry {
-    /// Symbols of names and values, in the order of the names.
+    /// Symbol references of label names and values, sorted by name.
     pub labels: Vec<(u32, u32)>,
-    /// In the order of their times.
+    /// Chunks in time order.
     pub chunks: Vec<ChunkRef>,
 }
 
-/// Values of a name in the table of postings.
+/// One label name's entries in the postings offset table.
 #[derive(Debug, Default)]
 struct Values {
-    /// Some of the values, and where their entries begin in the table.
+    /// Sampled values, with the table offset of each entry.
     sampled: Vec<(Box<str>, u32)>,
-    /// How many there are.
+    /// Total number of values.
     count: u32,
-    /// Where the entry of the last ends.
+    /// Table offset of the end of the last entry.
     end: u32,
 }
 
-/// See the file's header.
+/// A reader for a block's index.
 #[derive(Debug)]
 pub struct IndexReader<R> {
     source: R,
-    /// Where the symbols' entries begin in the file.
+    /// File offset of the first symbol.
     symbols: u64,
     symbol_count: u32,
-    /// Where each 32nd symbol begins, and where the last ends, from there.
+    /// Offsets of every 32nd symbol and of the end of the last, relative to `symbols`.
     symbol_offsets: Vec<u32>,
-    /// Where the entries of the table of postings begin in the file.
+    /// File offset of the first entry in the postings offset table.
     table: u64,
     names: BTreeMap<Box<str>, Values>,
 }
 
-/// A section with its length before it and its checksum behind.
+/// Reads a length-prefixed section and verifies its trailing checksum.
 fn section(source: &impl ReadAt, offset: u64, what: &str) -> Result<Vec<u8>, Fault> {
     let len = Cursor(&read(source, offset, 4)?).u32()?;
     let mut bytes = read(source, offset + 4, u64::from(len) + 4)?;
@@ -75,7 +75,7 @@ fn section(source: &impl ReadAt, offset: u64, what: &str) -> Result<Vec<u8>, Fau
 }
 
 impl<R: ReadAt> IndexReader<R> {
-    /// Reads the tables.
+    /// Opens an index and loads its sampled tables.
     pub fn open(source: R) -> Result<IndexReader<R>, Fault> {
         let head = read(&source, 0, 5)?;
         let mut head = Cursor(&head);
@@ -146,13 +146,13 @@ impl<R: ReadAt> IndexReader<R> {
         Ok(())
     }
 
-    /// How many symbols there are.
+    /// Returns the number of symbols.
     pub fn symbol_count(&self) -> u32 {
         self.symbol_count
     }
 
-    /// A run of symbols, beginning with the first of those that contains this one; gives
-    /// that one's number.
+    /// Reads the group of symbols that contains `number`. Returns the number of its first symbol,
+    /// and its bytes.
     fn symbol_group(&self, number: u32) -> Result<(u32, Vec<u8>), Fault> {
         let group = (number / SAMPLED) as usize;
         let range = self.symbol_offsets.get(group..group + 2);
@@ -163,17 +163,17 @@ impl<R: ReadAt> IndexReader<R> {
         Ok((group as u32 * SAMPLED, bytes))
     }
 
-    /// All label names, ascending.
+    /// Returns all label names in ascending order.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.names.keys().map(|name| &**name).filter(|name| !name.is_empty())
     }
 
-    /// The entries of the table of postings from one to another.
+    /// Reads a byte range of the postings offset table.
     fn entries(&self, begin: u32, end: u32) -> Result<Vec<u8>, Fault> {
         read(&self.source, self.table + u64::from(begin), u64::from(end.saturating_sub(begin)))
     }
 
-    /// All values of a label in order, and where their postings are.
+    /// Calls `take` with each value of a label, in order, and the offset of its postings.
     pub fn values(&self, name: &str, mut take: impl FnMut(&str, u64)) -> Result<(), Fault> {
         let Some(values) = self.names.get(name) else { return Ok(()) };
         let bytes = self.entries(values.sampled[0].1, values.end)?;
@@ -185,7 +185,7 @@ impl<R: ReadAt> IndexReader<R> {
         Ok(())
     }
 
-    /// Where the postings of a label with this value are.
+    /// Returns the offset of the postings for a label pair.
     fn place(&self, name: &str, value: &str) -> Result<Option<u64>, Fault> {
         let Some(values) = self.names.get(name) else { return Ok(None) };
         let behind = values.sampled.partition_point(|(sampled, _)| **sampled <= *value);
@@ -202,17 +202,17 @@ impl<R: ReadAt> IndexReader<R> {
         Ok(None)
     }
 
-    /// The series that have a label with this value.
+    /// Returns the series that have this label pair.
     pub fn having(&self, name: &str, value: &str) -> Result<Numbers, Fault> {
         self.place(name, value)?.map_or(Ok(Vec::new()), |offset| self.postings(offset))
     }
 
-    /// What it says of a series.
+    /// Reads the entry of a series.
     pub fn series(&self, number: u32) -> Result<SeriesEntry, Fault> {
         SeriesWalk::new(self).get(number)
     }
 
-    /// All series, in order.
+    /// Returns all series in order.
     pub fn all(&self) -> Result<Numbers, Fault> {
         self.having("", "")
     }
@@ -231,9 +231,9 @@ impl<R: ReadAt> IndexReader<R> {
         Ok(list)
     }
 
-    /// The series among which are all that the matchers take, in order, and the matchers that each
-    /// of them is to be asked. As the head's index, it does not gather what patterns take if
-    /// equalities leave few.
+    /// Returns the sorted candidate series, and the matchers still to be checked against each. Like
+    /// the head's index, it skips collecting the postings of a pattern if equality matchers leave
+    /// few candidates.
     pub fn select<'a>(
         &self,
         matchers: &'a [Matcher],
@@ -274,8 +274,8 @@ impl<R: ReadAt> IndexReader<R> {
         Ok((found, asked))
     }
 
-    /// The series that the matcher takes that takes fewest, which is done with then; `None`: all of
-    /// them take series without their label.
+    /// Removes the most selective matcher and returns its series. Returns `None` if every matcher
+    /// also matches series without its label.
     fn fewest(&self, matchers: &mut Vec<&Matcher>) -> Result<Option<Numbers>, Fault> {
         let mut least: Option<(usize, usize, Vec<u64>)> = None;
         for (i, matcher) in matchers.iter().enumerate().filter(|(_, m)| !m.takes("")) {
@@ -290,7 +290,7 @@ impl<R: ReadAt> IndexReader<R> {
         self.united(&places).map(Some)
     }
 
-    /// Where the postings are of the values that a matcher takes.
+    /// Returns the postings offsets of the values that `matcher` matches.
     fn places(&self, matcher: &Matcher) -> Result<Vec<u64>, Fault> {
         let mut all = Vec::new();
         if let Some(listed) = matcher.listed() {
@@ -307,17 +307,17 @@ impl<R: ReadAt> IndexReader<R> {
         Ok(all)
     }
 
-    /// How many series these postings have.
+    /// Returns the total length of these postings lists.
     fn count(&self, places: &[u64]) -> Result<usize, Fault> {
         let count = |offset: &u64| {
-            // Behind the length of the postings.
+            // The count follows the section length.
             let bytes = read(&self.source, offset.saturating_add(4), 4)?;
             Ok(Cursor(&bytes).u32()? as usize)
         };
         places.iter().map(count).sum()
     }
 
-    /// The series of postings of one label.
+    /// Returns the union of postings lists of one label.
     fn united(&self, places: &[u64]) -> Result<Numbers, Fault> {
         let mut all = Vec::new();
         for offset in places {
@@ -338,11 +338,11 @@ fn table_entry<'a>(cursor: &mut Cursor<'a>) -> Result<(&'a str, &'a str, u64), F
     }
 }
 
-/// Symbols of an index that were read already.
+/// A cache of decoded symbols.
 pub(crate) struct Symbols<'a, R> {
     index: &'a IndexReader<R>,
     known: HashMap<u32, Arc<str>>,
-    /// The run that was read last, and its first symbol.
+    /// The most recently read group: the number of its first symbol, and its bytes.
     group: Option<(u32, Vec<u8>)>,
 }
 
@@ -370,7 +370,7 @@ impl<'a, R: ReadAt> Symbols<'a, R> {
     }
 }
 
-/// All symbols of an index in order, without keeping them.
+/// Streams all symbols of an index in order, without caching them.
 pub(crate) struct SymbolWalk<'a, R> {
     index: &'a IndexReader<R>,
     next: u32,
@@ -383,7 +383,7 @@ impl<'a, R: ReadAt> SymbolWalk<'a, R> {
         SymbolWalk { index, next: 0, group: Vec::new(), at: 0 }
     }
 
-    /// The next one, if there is one.
+    /// Returns the next symbol, if any.
     pub fn next(&mut self) -> Result<Option<String>, Fault> {
         if self.next >= self.index.symbol_count {
             return Ok(None);
@@ -399,7 +399,7 @@ impl<'a, R: ReadAt> SymbolWalk<'a, R> {
     }
 }
 
-/// Reads entries of series, those that stand near each other at once.
+/// Reads series entries through a read-ahead buffer.
 pub(crate) struct SeriesWalk<'a, R> {
     index: &'a IndexReader<R>,
     window: Window,

@@ -1,4 +1,4 @@
-//! What a block says of itself: its name, and `meta.json`.
+//! Block metadata: the block ID and `meta.json`.
 
 use super::bytes::{Fault, damaged};
 use serde::{Deserialize, Serialize};
@@ -6,26 +6,27 @@ use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
-/// What the folder of a packed block ends with: Prometheus's tools pass over it.
+/// Directory suffix of a packed block. It makes Prometheus's tools skip the block.
 pub(crate) const PACKED: &str = ".packed";
 /// Crockford's base 32.
 const DIGITS: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
-/// Digits of a block's name.
+/// Length of a block ID in digits.
 const LEN: usize = 26;
 
-/// The name of a block: a ULID, which begins with the time at which it was made.
+/// A block ID: a ULID, which starts with the creation time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct BlockId(u128);
 
 impl BlockId {
-    /// Of the time (Unix, ms) and 80 random bits.
+    /// Creates an ID from a Unix time in milliseconds and 80 random bits.
     pub fn new(at: i64, random: u128) -> BlockId {
         BlockId((at as u128 & ((1 << 48) - 1)) << 80 | random & ((1 << 80) - 1))
     }
 }
 
 impl BlockId {
-    /// The block whose folder this is by its name, packed or not; `None`: it is no block's.
+    /// Parses the ID from the directory name of a packed or plain block. Returns `None` for other
+    /// directories.
     pub fn of_folder(folder: &Path) -> Option<BlockId> {
         let name = folder.file_name()?.to_str()?;
         name.strip_suffix(PACKED).unwrap_or(name).parse().ok()
@@ -46,7 +47,7 @@ impl FromStr for BlockId {
     type Err = ();
 
     fn from_str(text: &str) -> Result<BlockId, ()> {
-        // 26 digits have two bits more than there are.
+        // 26 digits hold 130 bits, so the top two must be zero.
         if text.len() != LEN || text.as_bytes()[0] > b'7' {
             return Err(());
         }
@@ -56,70 +57,70 @@ impl FromStr for BlockId {
     }
 }
 
-/// What is in a block.
+/// The contents of `meta.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Meta {
-    /// Its name.
+    /// Block ID.
     pub ulid: String,
-    /// Oldest time that it may hold, ms.
+    /// Inclusive start of the time range, in milliseconds.
     #[serde(rename = "minTime")]
     pub min_time: i64,
-    /// The first time that it does not hold.
+    /// Exclusive end of the time range.
     #[serde(rename = "maxTime")]
     pub max_time: i64,
-    /// How much it holds.
+    /// Sample, series and chunk counts.
     #[serde(default)]
     pub stats: BlockStats,
-    /// What it was made of.
+    /// Compaction history.
     #[serde(default)]
     pub compaction: Compaction,
-    /// Of this format.
+    /// Format version.
     pub version: u32,
 }
 
-/// How much a block holds.
+/// Size statistics of a block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BlockStats {
-    /// Samples.
+    /// Number of samples.
     #[serde(rename = "numSamples")]
     pub samples: u64,
-    /// Series.
+    /// Number of series.
     #[serde(rename = "numSeries")]
     pub series: u64,
-    /// Chunks.
+    /// Number of chunks.
     #[serde(rename = "numChunks")]
     pub chunks: u64,
 }
 
-/// What a block was made of.
+/// The compaction history of a block.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Compaction {
-    /// How many compactions it went through; 1: it was cut off a head.
+    /// Compaction level. A block cut from the head has level 1.
     pub level: u32,
-    /// The blocks of level 1 that are in it.
+    /// IDs of the level 1 blocks that this block contains.
     pub sources: Vec<String>,
-    /// The blocks that it was made of.
+    /// The blocks that were compacted directly into this one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub parents: Vec<Parent>,
 }
 
-/// A block of which another was made.
+/// An input block of a compaction.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Parent {
-    /// Its name.
+    /// Block ID.
     pub ulid: String,
-    /// Where it began.
+    /// Inclusive start of the time range.
     #[serde(rename = "minTime")]
     pub min_time: i64,
-    /// Where it ended.
+    /// Exclusive end of the time range.
     #[serde(rename = "maxTime")]
     pub max_time: i64,
 }
 
 impl Meta {
-    /// Reads `meta.json`.
+    /// Parses `meta.json`.
     pub fn read(bytes: &[u8]) -> Result<Meta, Fault> {
         let meta: Meta = match serde_json::from_slice(bytes) {
             Ok(meta) => meta,
@@ -134,13 +135,13 @@ impl Meta {
         Ok(meta)
     }
 
-    /// The name of the first block that was cut of what is in it: where two have a sample of one
-    /// time, that of the older one counts.
+    /// Returns the ID of the oldest source block. If two blocks have a sample at the same
+    /// timestamp, the one with the older source wins.
     pub fn oldest_source(&self) -> &str {
         self.compaction.sources.iter().min().unwrap_or(&self.ulid)
     }
 
-    /// Whether times of both are in each other.
+    /// Returns whether the time ranges overlap.
     pub fn overlaps(&self, other: &Meta) -> bool {
         self.min_time < other.max_time && other.min_time < self.max_time
     }

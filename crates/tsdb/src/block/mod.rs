@@ -1,6 +1,6 @@
-//! Blocks: the series of a span of time, on disk, in Prometheus's format
-//! (`tsdb/docs/format` of its repository: index 2, chunks 1, tombstones 1, `meta.json` 1), or
-//! with their chunks packed.
+//! Blocks: the on-disk series of one time range. They use Prometheus's format (`tsdb/docs/format`
+//! in its repository: index 2, chunks 1, tombstones 1, `meta.json` 1), optionally with packed
+//! chunks.
 
 pub(crate) mod bytes;
 pub(crate) mod chunks;
@@ -32,9 +32,9 @@ use write::{ChunkData, Files};
 /// The chunks of a block.
 #[derive(Debug)]
 enum Chunks {
-    /// The files of `chunks`.
+    /// The files in the `chunks` directory.
     Plain(Vec<FileAt>),
-    /// The file `packed`.
+    /// The `packed` file.
     Packed(Packed<FileAt>),
 }
 
@@ -47,14 +47,14 @@ impl Chunks {
     }
 }
 
-/// Reads them one after the other.
+/// A sequential reader over either kind of chunk storage.
 enum Walk<'a> {
     Plain(ChunkWalk<'a, FileAt>),
     Packed(PackedWalk<'a, FileAt>),
 }
 
 impl Walk<'_> {
-    /// Encoding and data of the chunk at a reference, as Prometheus has them.
+    /// Returns the chunk at reference `at` in Prometheus's format: encoding and data.
     fn get(&mut self, at: u64) -> Result<(u8, &[u8]), Fault> {
         match self {
             Walk::Plain(walk) => walk.get(at),
@@ -62,7 +62,7 @@ impl Walk<'_> {
         }
     }
 
-    /// Adds what the chunk at a reference has within a time; says whether its kind is known.
+    /// Appends the chunk's samples within `times`. Returns whether its encoding is known.
     fn read(
         &mut self,
         at: u64,
@@ -84,7 +84,7 @@ impl Walk<'_> {
     }
 }
 
-/// A block that is read.
+/// A block opened for reading.
 #[derive(Debug)]
 pub struct Block {
     folder: PathBuf,
@@ -93,18 +93,18 @@ pub struct Block {
     pub(crate) index: IndexReader<FileAt>,
     chunks: Chunks,
     tombstones: Tombstones,
-    /// It has chunks of kinds that are not known.
+    /// Whether a chunk with an unknown encoding has been encountered.
     other_chunks: AtomicBool,
 }
 
 impl Block {
-    /// Opens the block in this folder, which is named as its `meta.json` says, and ends with
-    /// `.packed` if its chunks are.
+    /// Opens the block in a directory. The directory name must be the ID in `meta.json`, followed
+    /// by `.packed` if the chunks are packed.
     pub fn open(folder: &Path) -> Result<Block, Fault> {
         Block::open_as(folder, named_packed(folder))
     }
 
-    /// Opens it with packed chunks, or with the others, whichever counts.
+    /// Opens the block with packed or plain chunks, regardless of the directory suffix.
     pub(crate) fn open_as(folder: &Path, packed: bool) -> Result<Block, Fault> {
         let meta = Meta::read(&std::fs::read(folder.join("meta.json"))?)?;
         if BlockId::of_folder(folder) != meta.ulid.parse().ok() {
@@ -135,22 +135,22 @@ impl Block {
         })
     }
 
-    /// What it says of itself.
+    /// Returns the block's metadata.
     pub fn meta(&self) -> &Meta {
         &self.meta
     }
 
-    /// Where it is.
+    /// Returns the block's directory.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// Bytes of its files.
+    /// Returns the total size of the block's files.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Bytes that its files have when its chunks are not packed.
+    /// Returns the size that the block has when unpacked.
     pub(crate) fn plain_bytes(&self) -> Result<u64, Fault> {
         match &self.chunks {
             Chunks::Plain(_) => Ok(self.bytes),
@@ -158,12 +158,12 @@ impl Block {
         }
     }
 
-    /// Whether its chunks are packed: smaller, and not as Prometheus reads them.
+    /// Returns whether the chunks are packed, which is smaller but unreadable by Prometheus.
     pub fn is_packed(&self) -> bool {
         matches!(self.chunks, Chunks::Packed(_))
     }
 
-    /// Writes the file `packed` beside the files of chunks.
+    /// Writes the `packed` file next to the chunk files.
     pub(crate) fn write_packed(
         &self,
         files: &dyn Files,
@@ -175,8 +175,8 @@ impl Block {
         }
     }
 
-    /// All packed chunks in order: reference, encoding, data. Of a block that is not packed
-    /// there are none.
+    /// Calls `take` with the reference, encoding and data of each packed chunk, in order. Does
+    /// nothing for a plain block.
     pub(crate) fn each_packed(
         &self,
         take: impl FnMut(u64, u8, &[u8]) -> Result<(), Fault>,
@@ -187,17 +187,17 @@ impl Block {
         }
     }
 
-    /// Whether chunks were met of kinds that are not known.
+    /// Returns whether a query has encountered chunks with an unknown encoding.
     pub fn has_other_chunks(&self) -> bool {
         self.other_chunks.load(Ordering::Relaxed)
     }
 
-    /// Whether it may have samples in `from..=to`.
+    /// Returns whether the block's time range overlaps `from..=to`.
     pub fn overlaps(&self, from: i64, to: i64) -> bool {
         self.meta.min_time <= to && self.meta.max_time > from
     }
 
-    /// The series that all matchers take, as numbers with what the index says of them.
+    /// Calls `take` with the reference, labels and index entry of each matching series.
     fn matching(
         &self,
         matchers: &[Matcher],
@@ -226,8 +226,8 @@ impl Block {
         Ok(())
     }
 
-    /// The series that all matchers take, with their samples in `from..=to`. `most` is how
-    /// many samples there may be, and goes down by those that there are.
+    /// Returns the matching series with their samples in `from..=to`. `most` is the remaining
+    /// sample budget, and is reduced by the samples returned.
     pub fn select(
         &self,
         matchers: &[Matcher],
@@ -263,8 +263,8 @@ impl Block {
         Ok(found)
     }
 
-    /// The labels of the series that have chunks in `from..=to` and that all matchers of
-    /// one of the sets take; of all series if there is no set.
+    /// Adds to `found` the labels of series that have chunks in `from..=to` and match any of the
+    /// matcher sets. An empty `sets` matches all series.
     pub fn labels_of(
         &self,
         sets: &[Vec<Matcher>],
@@ -284,19 +284,19 @@ impl Block {
         Ok(())
     }
 
-    /// All label names, ascending.
+    /// Returns all label names in ascending order.
     pub fn label_names(&self) -> impl Iterator<Item = &str> {
         self.index.names()
     }
 
-    /// All values of a label, ascending.
+    /// Returns all values of a label in ascending order.
     pub fn label_values(&self, name: &str) -> Result<Vec<String>, Fault> {
         let mut all = Vec::new();
         self.index.values(name, |value, _| all.push(value.to_owned()))?;
         Ok(all)
     }
 
-    /// Reads all chunks of all series: whether their checksums hold.
+    /// Reads every chunk to verify its checksum.
     pub(crate) fn check(&self) -> Result<(), Fault> {
         let mut contents = self.contents()?;
         while let Some((number, entry)) = contents.next()? {
@@ -305,7 +305,7 @@ impl Block {
         Ok(())
     }
 
-    /// Its series one after the other, to write them to another block.
+    /// Returns a cursor over all series, for copying them to another block.
     pub(crate) fn contents(&self) -> Result<Contents<'_>, Fault> {
         Ok(Contents {
             block: self,
@@ -316,8 +316,8 @@ impl Block {
     }
 }
 
-/// A matcher that series are asked one after the other, and what is known by then: the symbol of its
-/// label, and which symbols of values it takes.
+/// A matcher applied to one series at a time. It caches its label's symbol and the result for each
+/// value symbol.
 struct Asked<'a> {
     matcher: &'a Matcher,
     name: Option<u32>,
@@ -365,7 +365,7 @@ fn read_chunk(data: &[u8], from: i64, to: i64, out: &mut Vec<Sample>) -> Result<
     read.or_else(|_| damaged("a chunk ends before its samples do"))
 }
 
-/// Reads a chunk of any kind; says whether it is known.
+/// Decodes a chunk of any encoding. Returns whether the encoding is known.
 fn read_any(
     encoding: u8,
     data: &[u8],
@@ -383,12 +383,12 @@ fn read_any(
     }
 }
 
-/// Whether the chunks of the block in this folder are packed, as its name says.
+/// Returns whether the directory name marks the block as packed.
 pub(crate) fn named_packed(folder: &Path) -> bool {
     folder.as_os_str().as_encoded_bytes().ends_with(PACKED.as_bytes())
 }
 
-/// Bytes of the files in a folder, without folders in it.
+/// Returns the total size of the files in a directory, excluding subdirectories.
 fn size(folder: &Path) -> Result<u64, Fault> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(folder)? {
@@ -407,13 +407,13 @@ pub(crate) struct Contents<'a> {
 }
 
 impl Contents<'_> {
-    /// The next series' labels as symbols, and a handle for its chunks.
+    /// Returns the reference and index entry of the next series.
     pub fn next(&mut self) -> Result<Option<(u32, SeriesEntry)>, Fault> {
         let Some(number) = self.numbers.next() else { return Ok(None) };
         Ok(Some((number, self.series.get(number)?)))
     }
 
-    /// The chunks of a series, without what was deleted of it.
+    /// Returns the chunks of a series with tombstones applied.
     pub fn chunks(&mut self, number: u32, entry: &SeriesEntry) -> Result<Vec<ChunkData>, Fault> {
         let gone = self.block.tombstones.of(number);
         let mut all = Vec::with_capacity(entry.chunks.len());
@@ -440,13 +440,14 @@ impl Contents<'_> {
     }
 }
 
-/// Chunks of samples in any order.
+/// Encodes unsorted samples into chunks.
 pub(crate) fn repacked(samples: Vec<Sample>, range: i64) -> impl Iterator<Item = ChunkData> {
     let chunks = crate::late::packed(merged(samples), range);
     chunks.into_iter().map(|c| ChunkData { min: c.first, max: c.last, encoding: XOR, data: c.data })
 }
 
-/// Chunks of samples of both kinds, in any order: where the kind changes, another begins.
+/// Encodes unsorted floats and histograms into chunks, starting a new chunk whenever the sample
+/// type changes.
 fn of_both(samples: Vec<Sample>, histograms: Vec<HistogramSample>) -> Vec<ChunkData> {
     let (samples, histograms) = (merged(samples), native::merged(histograms));
     let (mut numbers, mut natives, mut all) = (&samples[..], &histograms[..], Vec::new());
@@ -454,7 +455,7 @@ fn of_both(samples: Vec<Sample>, histograms: Vec<HistogramSample>) -> Vec<ChunkD
         let next = natives.first().map_or(i64::MAX, |h| h.at);
         let (run, rest) = numbers.split_at(numbers.partition_point(|s| s.at < next));
         all.extend(repacked(run.to_vec(), i64::MAX));
-        // Of both of one time the histogram counts.
+        // If both types have the same timestamp, the histogram wins.
         numbers = match rest.first() {
             Some(s) if s.at == next => &rest[1..],
             _ => rest,
@@ -469,9 +470,8 @@ fn of_both(samples: Vec<Sample>, histograms: Vec<HistogramSample>) -> Vec<ChunkD
     all
 }
 
-/// Chunks of several sources as one run: those that overlap are read and written anew; of samples
-/// of one time that of the first source counts. What is of a kind that is not known, or cannot be
-/// read, stays as it is.
+/// Merges chunks from several sources into time order, re-encoding those that overlap. For
+/// duplicate timestamps the first source wins. Unknown or unreadable chunks are passed through.
 pub(crate) fn joined(chunks: Vec<ChunkData>) -> Vec<ChunkData> {
     if chunks.is_sorted_by(|a, b| a.max < b.min) {
         return chunks;
@@ -490,7 +490,7 @@ pub(crate) fn joined(chunks: Vec<ChunkData>) -> Vec<ChunkData> {
     all
 }
 
-/// Chunks in the order of their times, each with the place of its source.
+/// Merges a time-ordered group of overlapping chunks, each paired with its source position.
 fn as_one(group: Vec<(usize, ChunkData)>) -> Vec<ChunkData> {
     let (mut samples, mut histograms, times) = (Vec::new(), Vec::new(), (i64::MIN, i64::MAX));
     let mut all = |(_, c): &&(usize, ChunkData)| {
@@ -505,14 +505,13 @@ fn as_one(group: Vec<(usize, ChunkData)>) -> Vec<ChunkData> {
     of_both(samples, histograms)
 }
 
-/// The symbols of several blocks as one list, and of each block which of its symbols is
-/// which of the list.
+/// The merged symbol table of several blocks, with each block's mapping into it.
 pub(crate) struct AllSymbols {
     pub list: Vec<Arc<str>>,
     pub of_blocks: Vec<Vec<u32>>,
 }
 
-/// An error names the block that cannot be read.
+/// Merges the symbol tables. An error includes the index of the unreadable block.
 pub(crate) fn symbols_of(blocks: &[Arc<Block>]) -> Result<AllSymbols, (usize, Fault)> {
     let mut walks: Vec<_> = blocks.iter().map(|b| index::SymbolWalk::new(&b.index)).collect();
     let mut next = Vec::new();

@@ -1,16 +1,17 @@
-//! The file `packed`, which has a block's chunks in place of `chunks/*`: the same chunks in
-//! the same order, in groups with a checksum, most of them as columns.
+//! The `packed` file, which replaces a block's `chunks/*`. It holds the same chunks in the same
+//! order, in checksummed groups, and mostly in columnar encoding.
 //!
 //! | part | bytes |
 //! |---|---|
 //! | header | magic (4), version (1), zeros (3) |
-//! | groups | chunks one behind the other, and a checksum (4) |
-//! | table | of each group, as varints: how far its first chunk's reference is from the one of the group before, and how many bytes the group has |
-//! | end | bytes of the table (8), and the checksum of table and these (4) |
+//! | groups | consecutive chunks, then a checksum (4) |
+//! | table | two varints per group: its first chunk reference as a delta from the previous group's, and its size |
+//! | footer | table size (8), and the checksum of the table and its size (4) |
 //!
-//! A chunk is its encoding (1), the length of its data as a varint, and the data. Encoding 0
-//! means columns; behind the length, which is that of the chunk that they make, stands theirs.
-//! Integers are big-endian. References are those of the index, so that it stays as it is.
+//! A chunk consists of its encoding (1), its data length as a varint, and its data. Encoding 0
+//! means columns: the length is then that of the original chunk, and the length of the columns
+//! follows it. Integers are big-endian. Chunk references match the index, so the index is
+//! unchanged.
 
 use super::bytes::{Cursor, Fault, FileAt, ReadAt, damaged, put_uvarint, read};
 use super::chunks::{CHUNK_BYTES_MAX, ChunkWalk, HEADER_LEN, XOR, size_of_chunk};
@@ -21,29 +22,29 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use synod_base::{crc32c, crc32c_append};
 
-/// Its name in the block's folder.
+/// File name within the block directory.
 pub(crate) const NAME: &str = "packed";
 const MAGIC: u32 = 0x5359_5061;
 const VERSION: u8 = 1;
-/// The encoding of chunks that are columns; Prometheus has none of this number.
+/// Encoding number of columnar chunks. Prometheus does not use it.
 const COLUMNS: u8 = 0;
-/// A group ends with the chunk that makes it so long: who wants one chunk reads its group.
+/// A group is closed once it reaches this size. Reading one chunk reads its whole group.
 const GROUP_BYTES: usize = 16 << 10;
-/// Bytes of a group, at most: a chunk may be long.
+/// Maximum size of a group, allowing for one very large chunk.
 const GROUP_BYTES_MAX: u64 = CHUNK_BYTES_MAX + 2 * GROUP_BYTES as u64;
-/// Bytes behind the table.
+/// Size of the footer.
 const END_LEN: u64 = 12;
 
-/// A chunk as it stands in a group.
+/// A chunk as stored in a group.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Stored<'a> {
-    /// Its encoding and data, as Prometheus has them.
+    /// Encoding and data in Prometheus's format.
     Plain(u8, &'a [u8]),
     /// See [`Columns`].
     Columns(&'a [u8]),
 }
 
-/// Takes a chunk off a group's bytes; gives it, and its length in a file of chunks.
+/// Reads the next chunk of a group. Also returns its size in a plain chunk file.
 fn next<'a>(cursor: &mut Cursor<'a>) -> Result<(Stored<'a>, u64), Fault> {
     let (encoding, len) = (cursor.u8()?, cursor.uvarint()?);
     if len > CHUNK_BYTES_MAX {
@@ -59,7 +60,7 @@ fn next<'a>(cursor: &mut Cursor<'a>) -> Result<(Stored<'a>, u64), Fault> {
     Ok((stored, size_of_chunk(len)))
 }
 
-/// Encoding and data of a chunk, as Prometheus has them.
+/// Converts a stored chunk to its encoding and data in Prometheus's format.
 fn restored<'a>(
     stored: Stored<'a>,
     columns: &mut Columns,
@@ -74,8 +75,8 @@ fn restored<'a>(
     }
 }
 
-/// Hands out the chunks in a group's bytes, without its checksum: whether they are stored as
-/// they are, their encodings and data.
+/// Calls `take` for each chunk in a group's bytes (without the checksum), passing whether it is
+/// stored unpacked, its encoding and its data.
 pub fn each_of_group(bytes: &[u8], mut take: impl FnMut(bool, u8, &[u8])) -> Result<(), Fault> {
     let (mut cursor, mut columns) = (Cursor(bytes), Columns::default());
     while !cursor.0.is_empty() {
@@ -96,22 +97,22 @@ pub(crate) fn unreadable<T>(_: Corrupt) -> Result<T, Fault> {
 struct Group {
     /// The reference of its first chunk.
     first: u64,
-    /// Where it begins in the file.
+    /// File offset of the group.
     place: u64,
 }
 
-/// See the file's header.
+/// A reader for the `packed` file.
 #[derive(Debug)]
 pub struct Packed<R> {
     source: R,
-    /// In order.
+    /// Groups in file order.
     groups: Vec<Group>,
-    /// Where the last group ends.
+    /// File offset of the end of the last group.
     end: u64,
 }
 
 impl<R: ReadAt> Packed<R> {
-    /// Reads the table.
+    /// Opens the file and reads its group table.
     pub fn open(source: R) -> Result<Packed<R>, Fault> {
         let head = read(&source, 0, HEADER_LEN as u64)?;
         let (magic, version) = (Cursor(&head).u32()?, head[4]);
@@ -143,7 +144,7 @@ impl<R: ReadAt> Packed<R> {
         Ok(Packed { source, groups, end })
     }
 
-    /// The bytes of a group, without the checksum.
+    /// Reads and verifies a group, and returns it without the checksum.
     fn group(&self, number: usize) -> Result<Vec<u8>, Fault> {
         let place = self.groups[number].place;
         let len = self.groups.get(number + 1).map_or(self.end, |next| next.place) - place;
@@ -159,7 +160,7 @@ impl<R: ReadAt> Packed<R> {
         Ok(bytes)
     }
 
-    /// All chunks in order: reference, encoding, data.
+    /// Calls `take` with the reference, encoding and data of each chunk, in order.
     pub fn each(
         &self,
         mut take: impl FnMut(u64, u8, &[u8]) -> Result<(), Fault>,
@@ -180,19 +181,19 @@ impl<R: ReadAt> Packed<R> {
 }
 
 impl<R: ReadAt> Packed<R> {
-    /// Bytes of the file itself.
+    /// Returns the size of the packed file.
     pub fn bytes(&self) -> u64 {
         self.source.len()
     }
 
-    /// Bytes of the files of chunks that it stands for.
+    /// Returns the total size of the chunk files that this file replaces.
     pub fn plain_bytes(&self) -> Result<u64, Fault> {
         let (file, mut bytes) = (|group: &Group| group.first >> 32, 0);
         for (number, group) in self.groups.iter().enumerate() {
             if self.groups.get(number + 1).is_some_and(|next| file(next) == file(group)) {
                 continue;
             }
-            // The last of a file: that ends where its last chunk does.
+            // This is the last group of a chunk file, which ends with the group's last chunk.
             let read = self.group(number)?;
             let mut cursor = Cursor(&read);
             bytes += group.first & u64::from(u32::MAX);
@@ -204,13 +205,13 @@ impl<R: ReadAt> Packed<R> {
     }
 }
 
-/// Finds packed chunks; those that stand behind each other without looking for them.
+/// Locates packed chunks. Sequential lookups continue from the previous position.
 struct Finder<'a, R> {
     packed: &'a Packed<R>,
-    /// The group that is held.
+    /// Index of the group in `bytes`.
     number: usize,
     bytes: Vec<u8>,
-    /// The next chunk's reference, and where it begins in the group.
+    /// Reference of the next chunk. `place` is its offset in the group.
     at: u64,
     place: usize,
 }
@@ -256,19 +257,19 @@ impl<'a, R: ReadAt> PackedWalk<'a, R> {
         PackedWalk { finder, columns: Columns::default(), made: Box::default() }
     }
 
-    /// The chunk at a reference as it is stored, and what reads columns.
+    /// Returns the chunk at reference `at` as stored, with a column decoder.
     pub fn stored(&mut self, at: u64) -> Result<(Stored<'_>, &mut Columns), Fault> {
         Ok((self.finder.get(at)?, &mut self.columns))
     }
 
-    /// Encoding and data of the chunk at a reference, as Prometheus has them.
+    /// Returns the chunk at reference `at` in Prometheus's format: encoding and data.
     pub fn get(&mut self, at: u64) -> Result<(u8, &[u8]), Fault> {
         let stored = self.finder.get(at)?;
         restored(stored, &mut self.columns, &mut self.made).or_else(unreadable)
     }
 }
 
-/// Writes the file `packed` into a block's folder, of its files of chunks.
+/// Writes the `packed` file into a block's directory from the block's chunk files.
 pub(crate) fn write(
     folder: &Path,
     chunks: &[FileAt],

@@ -1,4 +1,4 @@
-//! What was deleted of a block without being taken out of it.
+//! Tombstones: time ranges that are deleted but still stored in a block.
 
 use super::bytes::{Cursor, Fault, damaged};
 use std::collections::HashMap;
@@ -7,7 +7,7 @@ use synod_base::crc32c;
 pub(crate) const MAGIC: u32 = 0x0130_ba30;
 pub(crate) const VERSION: u8 = 1;
 
-/// Times (both ends within) of series by their number.
+/// Deleted time ranges (inclusive) by series reference.
 #[derive(Debug, Default)]
 pub(crate) struct Tombstones(HashMap<u64, Vec<(i64, i64)>>);
 
@@ -33,12 +33,12 @@ impl Tombstones {
         Ok(Tombstones(all))
     }
 
-    /// Those of a series.
+    /// Returns the deleted ranges of a series.
     pub fn of(&self, series: u32) -> &[(i64, i64)] {
         self.0.get(&u64::from(series)).map_or(&[], Vec::as_slice)
     }
 
-    /// A file with none.
+    /// Returns the bytes of an empty tombstones file.
     pub fn none() -> Vec<u8> {
         let mut bytes = MAGIC.to_be_bytes().to_vec();
         bytes.push(VERSION);

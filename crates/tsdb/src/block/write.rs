@@ -1,4 +1,4 @@
-//! Writing a block: into a temporary folder, which gets its name when all is on the disk.
+//! Writes a block into a temporary directory, which is renamed once everything is durable.
 
 use super::bytes::{Fault, put_text, put_uvarint, put_varint};
 use super::chunks;
@@ -15,31 +15,31 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use synod_base::{crc32c, crc32c_append};
 
-/// What the folder of a half-written block ends with.
+/// Directory suffix of a block that is being written.
 pub(crate) const MAKING: &str = ".tmp-for-creation";
-/// What the folder of a block that is being deleted ends with.
+/// Directory suffix of a block that is being deleted.
 pub(crate) const DELETING: &str = ".tmp-for-deletion";
-/// Bytes of a file of chunks, at most.
+/// Maximum size of a chunk file.
 const FILE_BYTES_MAX: u64 = 512 << 20;
-/// Bytes that are gathered before they are written.
+/// Size of the write buffer.
 const BUFFER: usize = 256 << 10;
 
-/// The system's calls that write. A test may put a disk there that fails.
+/// File system write operations. Tests implement this trait to inject disk failures.
 pub trait Files: Send + Sync {
-    /// A new file.
+    /// Creates a file.
     fn create(&self, path: &Path) -> io::Result<Box<dyn OutFile>>;
 
-    /// Renames, durably.
+    /// Renames `from` to `to` durably.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 }
 
-/// A file that is written.
+/// A file open for writing.
 pub trait OutFile: Write {
-    /// Makes durable what was written.
+    /// Syncs the written data to disk.
     fn sync(&mut self) -> io::Result<()>;
 }
 
-/// The real ones.
+/// The real file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealFiles;
 
@@ -49,7 +49,7 @@ impl Files for RealFiles {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        // The names within first: they are to be there once the folder has its own.
+        // Sync the directory's entries first, so that they exist once the rename is durable.
         File::open(from)?.sync_all()?;
         std::fs::rename(from, to)?;
         File::open(to.parent().unwrap_or(Path::new(".")))?.sync_all()
@@ -62,20 +62,20 @@ impl OutFile for File {
     }
 }
 
-/// A chunk as it goes into a block.
+/// An encoded chunk to write to a block.
 #[derive(Clone, Debug)]
 pub struct ChunkData {
-    /// Its first sample's time.
+    /// Timestamp of the first sample.
     pub min: i64,
-    /// Its last sample's time.
+    /// Timestamp of the last sample.
     pub max: i64,
-    /// How its data are to be read.
+    /// Encoding of `data`.
     pub encoding: u8,
     /// See [`crate::Chunk`].
     pub data: Box<[u8]>,
 }
 
-/// A file with the place at which the next byte goes.
+/// A buffered writer that tracks its offset.
 pub(crate) struct Out {
     file: BufWriter<Box<dyn OutFile>>,
     pub at: u64,
@@ -96,7 +96,7 @@ impl Out {
         self.put(&[0; 16][..rest as usize])
     }
 
-    /// A section with its length before it and its checksum behind.
+    /// Writes a section with a length prefix and a trailing checksum.
     fn section(&mut self, bytes: &[u8]) -> io::Result<()> {
         let len = u32::try_from(bytes.len()).map_err(|_| io::Error::other("a table over 4 GiB"))?;
         self.put(&len.to_be_bytes())?;
@@ -104,7 +104,7 @@ impl Out {
         self.put(&crc32c(bytes).to_be_bytes())
     }
 
-    /// A chunk as files of chunks have it.
+    /// Writes a chunk in the chunk file format.
     pub fn chunk(&mut self, encoding: u8, data: &[u8]) -> io::Result<()> {
         let mut head = Vec::with_capacity(8);
         put_uvarint(&mut head, data.len() as u64);
@@ -114,7 +114,7 @@ impl Out {
         self.put(&crc32c_append(&[&[encoding], data]).to_be_bytes())
     }
 
-    /// Makes it durable.
+    /// Flushes and syncs the file, and returns its length.
     pub fn end(mut self) -> io::Result<u64> {
         self.file.flush()?;
         self.file.get_mut().sync()?;
@@ -122,18 +122,18 @@ impl Out {
     }
 }
 
-/// Where a block goes.
+/// Destination and options of a new block.
 pub(crate) struct Place<'a> {
     pub files: Arc<dyn Files>,
     pub folder: &'a Path,
     pub id: BlockId,
-    /// Set when it is to be given up.
+    /// Set to abort the write.
     pub stopping: &'a AtomicBool,
-    /// Its chunks are packed before it gets its name, if they can be.
+    /// Whether to pack the chunks, if possible, before the final rename.
     pub packs: bool,
 }
 
-/// See the file's header.
+/// Writes one block. Dropping an unfinished writer deletes its files.
 pub(crate) struct BlockWriter<'a> {
     place: Place<'a>,
     making: PathBuf,
@@ -152,15 +152,15 @@ pub(crate) struct BlockWriter<'a> {
 impl Drop for BlockWriter<'_> {
     fn drop(&mut self) {
         if !self.done {
-            // What stays is deleted at the next start.
+            // Any leftovers are deleted at the next startup.
             let _ = std::fs::remove_dir_all(&self.making);
         }
     }
 }
 
 impl<'a> BlockWriter<'a> {
-    /// Begins a block. `symbols` are all names and values of its series'
-    /// labels, in order, none twice.
+    /// Starts a block. `symbols` must contain all label names and values of its series, sorted and
+    /// deduplicated.
     pub fn begin(place: Place<'a>, symbols: Vec<Arc<str>>) -> io::Result<BlockWriter<'a>> {
         let making = place.folder.join(format!("{}{MAKING}", place.id));
         std::fs::create_dir_all(making.join("chunks"))?;
@@ -200,8 +200,8 @@ impl<'a> BlockWriter<'a> {
         self.index.section(&table)
     }
 
-    /// Adds a series, later in order than those before. Its labels as symbols, in the order
-    /// of their names; its chunks in the order of their times.
+    /// Adds a series. Series must be added in label order. `labels` are symbol references sorted by
+    /// name, and `chunks` are in time order.
     pub fn add(&mut self, labels: &[(u32, u32)], chunks: &[ChunkData]) -> Result<(), Fault> {
         if self.place.stopping.load(Ordering::Relaxed) {
             return Err(Fault::Stopped);
@@ -275,8 +275,8 @@ impl<'a> BlockWriter<'a> {
         Ok(at)
     }
 
-    /// Makes it durable and gives it its name. Gives its folder; `None`: nothing was added,
-    /// and there is no such block.
+    /// Syncs the block, renames it into place and returns its directory. Returns `None`, and
+    /// creates no block, if no series were added.
     pub fn finish(
         mut self,
         (min_time, max_time): (i64, i64),
@@ -317,21 +317,21 @@ impl<'a> BlockWriter<'a> {
         Ok(Some(path))
     }
 
-    /// Puts the file `packed` in the place of the files of chunks. Gives whether that could be.
+    /// Replaces the chunk files with a `packed` file. Returns whether packing was possible.
     fn pack(&self) -> Result<bool, Fault> {
         let (folder, place) = (self.making.join("chunks"), &self.place);
         let written =
             packed::write(&self.making, &chunks::open(&folder)?, &*place.files, place.stopping);
         match written {
             Ok(()) => std::fs::remove_dir_all(folder)?,
-            // A chunk of a kind that cannot be: Prometheus's form holds it.
+            // A chunk cannot be packed, so keep Prometheus's format.
             Err(Fault::Damaged(_)) => std::fs::remove_file(self.making.join(packed::NAME))?,
             Err(fault) => return Err(fault),
         }
         Ok(written.is_ok())
     }
 
-    /// The lists of series, the table that says where they are, and the table of contents.
+    /// Writes the postings, the postings offset table and the table of contents.
     fn put_postings(&mut self) -> io::Result<()> {
         self.index.pad(16)?;
         let begin = self.index.at;
@@ -353,7 +353,7 @@ impl<'a> BlockWriter<'a> {
         }
         let table_at = self.index.at;
         self.index.section(&table)?;
-        // Zero: there is no such section. Label indices are of use to nobody any more.
+        // Zero marks an absent section. Label indices are obsolete.
         let contents = [self.symbols_at, 0, 0, 0, begin, table_at];
         let toc: Vec<u8> = contents.iter().flat_map(|at| at.to_be_bytes()).collect();
         self.index.put(&toc)?;

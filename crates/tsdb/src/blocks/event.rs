@@ -1,58 +1,58 @@
-//! What is told of blocks.
+//! Events reported by block management.
 
 use std::fmt;
 use std::path::PathBuf;
 
-/// What happened to blocks, for the log.
+/// A block event, for logging.
 #[derive(Debug)]
 pub enum BlockEvent {
-    /// So many were there at the start.
+    /// The number of blocks opened at startup.
     Opened(usize),
-    /// What a crash left half-written is deleted.
+    /// A partial write left by a crash was deleted.
     Unfinished(PathBuf),
-    /// It cannot be read, and was moved out of the way.
+    /// A corrupt block was moved aside.
     SetAside {
-        /// Where it was.
+        /// Original path.
         block: PathBuf,
-        /// Where it is now; or why it could not be moved.
+        /// New path, or the error from moving the block.
         to: Result<PathBuf, String>,
-        /// What is wrong with it.
+        /// Description of the corruption.
         why: String,
     },
-    /// The system does not let it be read now.
+    /// An I/O error currently prevents reading the block.
     Unreadable(PathBuf, String),
-    /// The head's oldest samples are in it.
+    /// A block was cut from the head.
     Cut(PathBuf),
-    /// So many blocks became one.
+    /// This many blocks were compacted. The path is `None` if no samples remained.
     Compacted(usize, Option<PathBuf>),
-    /// Its chunks are packed; its bytes before, and now.
+    /// A block was packed, with its size before and after.
     Packed(PathBuf, u64, u64),
-    /// Its layout is one that cannot be packed: it stays as it is.
+    /// The block's layout does not support packing, so it is left unchanged.
     Unpackable(PathBuf, String),
-    /// It stays as it is until the next start: it is damaged, or the system does not let it be
-    /// packed.
+    /// Packing failed because of corruption or an I/O error. It is not retried until the next
+    /// startup.
     NotPacked(PathBuf, String),
-    /// Its packed form is damaged, and the one that it had before counts again.
+    /// The packed form is corrupt, so the block reverted to its plain form.
     PlainAgain(PathBuf, String),
-    /// It is there packed too, and the other form is deleted.
+    /// A plain block was deleted because a packed copy exists.
     Twice(PathBuf),
-    /// It was dropped: all in it is older than the retention.
+    /// A block was dropped because it is older than the retention time.
     Retired(PathBuf),
-    /// It was dropped, though the retention is longer: blocks and log took more bytes than this.
+    /// A block was dropped early because the blocks and the log exceeded this size limit.
     CutShort(PathBuf, u64),
-    /// It cannot be deleted.
+    /// A path could not be deleted.
     Stays(PathBuf, String),
-    /// Chunks in it of kinds that are not known are left out of answers.
+    /// The block has chunks with an unknown encoding, which queries omit.
     OtherChunks(PathBuf),
 }
 
 impl BlockEvent {
-    /// Whether it may be other than what somebody wants.
+    /// Returns whether the event should be logged as a warning.
     pub fn is_warning(&self) -> bool {
         matches!(self, BlockEvent::CutShort(..))
     }
 
-    /// Whether somebody should look at it.
+    /// Returns whether the event is an error that needs an operator's attention.
     pub fn is_trouble(&self) -> bool {
         use BlockEvent::*;
         let packing = matches!(self, NotPacked(..) | PlainAgain(..));

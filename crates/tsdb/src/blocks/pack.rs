@@ -1,6 +1,6 @@
-//! Old blocks are packed: the same chunks in fewer bytes. The name of the folder says which
-//! form counts, so that one rename changes it: in `ULID` the files of `chunks` do, in
-//! `ULID.packed` the file `packed`.
+//! Packs old blocks into a smaller encoding of the same chunks. The directory name selects the
+//! authoritative form, so one rename switches it: `ULID` uses the files in `chunks`, and
+//! `ULID.packed` uses the `packed` file.
 
 use super::{BlockEvent, Blocks, EIO};
 use crate::block::bytes::{Fault, FileAt, damaged};
@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError};
 
 impl Blocks {
-    /// The oldest block that is to be packed now.
+    /// Returns the oldest block that is due for packing.
     fn next_to_pack(&self, limits: &Limits, newest: i64) -> Option<Arc<Block>> {
         let until = limits.packs_until(self.end().unwrap_or(newest).max(newest))?;
         let unpackable = self.unpackable.lock().unwrap_or_else(PoisonError::into_inner);
@@ -27,15 +27,14 @@ impl Blocks {
         self.all().iter().find(due).cloned()
     }
 
-    /// Bytes of the block that [`Blocks::pack`] would pack, which needs no more for it; 0: there
-    /// is none. `newest` is the time of the newest sample.
+    /// Returns the size of the block that [`Blocks::pack`] would pack, which bounds the extra space
+    /// needed, or 0 if none is due. `newest` is the timestamp of the newest sample.
     pub fn bytes_to_pack(&self, limits: &Limits, newest: i64) -> u64 {
         self.next_to_pack(limits, newest).map_or(0, |block| block.bytes())
     }
 
-    /// Packs the oldest block that is old enough for it ([`Limits::pack_after`]). Gives whether
-    /// there was one; if it cannot be packed it stays, and is the oldest no more. On an error it
-    /// is as it was.
+    /// Packs the oldest block that is due ([`Limits::pack_after`]), and returns whether there was
+    /// one. A block that cannot be packed is skipped from then on. On error the block is unchanged.
     pub fn pack(&self, limits: &Limits, newest: i64) -> Result<bool, Fault> {
         let _changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(block) = self.next_to_pack(limits, newest) else { return Ok(false) };
@@ -52,8 +51,8 @@ impl Blocks {
         Ok(true)
     }
 
-    /// Packs a block beside its chunks, and gives its folder the name that says so. On an error
-    /// it is as it was.
+    /// Writes the `packed` file and renames the directory to `ULID.packed`. On error the block is
+    /// unchanged.
     fn packed(&self, block: &Block) -> Result<Block, Fault> {
         let (folder, file) = (block.folder(), block.folder().join(packed::NAME));
         let to = folder.with_file_name(format!("{}{PACKED}", block.meta().ulid));
@@ -64,19 +63,19 @@ impl Blocks {
             Block::open(&to)
         };
         pack().inspect_err(|_| {
-            // It may have its new name already.
+            // The rename may already have happened.
             let _ = fs::rename(&to, folder);
             let _ = fs::remove_file(&file);
         })
     }
 
-    /// Remembers a block that cannot be packed, so that others are. What all of them would meet,
-    /// a full disk, too many open files or the node's end, is an error.
+    /// Marks a block as unpackable so that others can proceed. Returns errors that would affect
+    /// every block, such as a full disk, too many open files or shutdown.
     fn not_packed(&self, block: &Block, fault: Fault) -> Result<(), Fault> {
         let folder = block.folder().to_owned();
         let event = match fault {
             Fault::Io(e) if of_one(&e) => BlockEvent::NotPacked(folder, e.to_string()),
-            // If all that the index knows of is whole, only the layout is another one.
+            // If all indexed chunks are intact, only the layout is unsupported.
             Fault::Damaged(why) => match block.check() {
                 Ok(()) => BlockEvent::Unpackable(folder, why),
                 Err(fault) => BlockEvent::NotPacked(folder, fault.to_string()),
@@ -89,13 +88,13 @@ impl Blocks {
         Ok(())
     }
 
-    /// Blocks that somebody has unpacked here and are there packed too: both would count, in
-    /// bytes against the limit above all.
+    /// Deletes plain blocks that an operator unpacked next to their packed original. Otherwise both
+    /// would count, especially towards the size limit.
     pub(super) fn drop_unpacked(&self, found: &mut Vec<Arc<Block>>) {
         let packed: Vec<Arc<Block>> = found.iter().filter(|b| b.is_packed()).cloned().collect();
         found.retain(|block| {
             let same = |b: &&Arc<Block>| !block.is_packed() && b.meta().ulid == block.meta().ulid;
-            // The plain one may be all that is left of it.
+            // Verify the packed block first, since the plain one may be the only good copy.
             let twice = packed.iter().find(same).is_some_and(|b| b.check().is_ok());
             if twice {
                 (self.told)(BlockEvent::Twice(block.folder().to_owned()));
@@ -105,9 +104,9 @@ impl Blocks {
         });
     }
 
-    /// Deletes what a crash while a block was packed left of the form that does not count. If
-    /// that stays, the block is whole all the same. Gives the block's folder, which gets its old
-    /// name if only the old form can be read.
+    /// Recovers from a crash during packing by deleting the non-authoritative form; the block is
+    /// valid even if that fails. Returns the block's directory, which is renamed back if only the
+    /// plain form is readable.
     pub(super) fn finish_packing(&self, block: PathBuf) -> PathBuf {
         let (chunks, packed) = (block.join("chunks"), block.join(packed::NAME));
         if !chunks.exists() || !packed.exists() {
@@ -118,7 +117,7 @@ impl Blocks {
             self.cleared(packed, gone);
             return block;
         }
-        // The system said that the packed form is on the disk; a disk may have lied.
+        // The packed form was synced, but verify it in case the disk lied.
         let whole = |packed| Block::open_as(&block, packed)?.check();
         let Err(fault) = whole(true) else {
             let gone = fs::remove_dir_all(&chunks);
@@ -128,27 +127,26 @@ impl Blocks {
         let plain = block.with_extension("");
         let again = whole(false).and_then(|()| Ok(self.files.rename(&block, &plain)?));
         if again.is_err() {
-            // Whoever looks into the damage has both.
+            // Keep both forms for whoever investigates the corruption.
             return block;
         }
-        // If it stays, the next start deletes it.
+        // If this fails, the next startup deletes the file.
         let _ = fs::remove_file(plain.join(packed::NAME));
         (self.told)(BlockEvent::PlainAgain(plain.clone(), fault.to_string()));
         plain
     }
 }
 
-/// Whether the system says so of one block, and not of all.
+/// Returns whether an I/O error is specific to one block.
 fn of_one(e: &io::Error) -> bool {
     use io::ErrorKind::*;
     let kinds = [NotFound, PermissionDenied, AlreadyExists, IsADirectory, UnexpectedEof];
     kinds.contains(&e.kind()) || e.raw_os_error() == Some(EIO)
 }
 
-/// Writes a block, packed or not, into another folder as Prometheus has it; gives its own
-/// folder there, which must not be there yet. All files have the very bytes that they had
-/// before the block was packed. The block itself is only read, so that it may be that of a
-/// running node.
+/// Copies a packed or plain block into the directory `to` in Prometheus's format. Returns the new
+/// block directory, which must not already exist. The files are byte-identical to those before
+/// packing. The source is only read, so it may belong to a running node.
 pub fn unpack(block: &Path, to: &Path) -> Result<PathBuf, Fault> {
     let block = Block::open(block)?;
     let name = &block.meta().ulid;
@@ -156,7 +154,7 @@ pub fn unpack(block: &Path, to: &Path) -> Result<PathBuf, Fault> {
     if made.exists() {
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, "it is there already").into());
     }
-    // Of an unpacking that ended early.
+    // Remove the leftovers of an interrupted unpack.
     let _ = fs::remove_dir_all(&making);
     let written = write_plain(&block, &making).and_then(|()| Ok(RealFiles.rename(&making, &made)?));
     if written.is_err() {
@@ -193,7 +191,7 @@ fn write_plain(block: &Block, making: &Path) -> Result<(), Fault> {
     Ok(fs::File::open(&folder)?.sync_all()?)
 }
 
-/// Copies a folder's files, but the packed one, durably.
+/// Copies and syncs a directory's files, except for `packed`.
 fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
