@@ -1,4 +1,5 @@
-//! What the timeline of changes is told of this node's copy of the cluster, and the files beside the record.
+//! Feeds the change timeline from this node's replica of the cluster state, and manages the files
+//! stored next to the recording.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -8,16 +9,16 @@ use std::path::Path;
 use synod_diagnose::{Kind, Node, Service, Timeline};
 use synod_host::Handle;
 
-/// All things of each kind: their names, and their states in words.
+/// The tracked objects of each kind, each as a name and a description of its state.
 pub type Things = Vec<(Kind, Vec<(String, String)>)>;
 
 const TIMELINE: &str = "changes.json";
 const INCIDENTS: &str = "incidents.json";
 const SETTINGS: &str = "settings.json";
-/// What a setting's value begins with if it is only a checksum of the value.
+/// Prefix of a setting value that has been replaced by its checksum.
 const HIDDEN: char = '#';
 
-/// A file that is missing or damaged costs only history.
+/// Loads a JSON file. Errors are ignored, since a missing or corrupt file loses only history.
 fn load<T: DeserializeOwned>(file: &Path) -> Option<T> {
     serde_json::from_slice(&std::fs::read(file).ok()?).ok()
 }
@@ -28,7 +29,7 @@ fn store(file: &Path, value: &impl Serialize) -> std::io::Result<()> {
     std::fs::rename(new, file)
 }
 
-/// The timeline that is kept in the folder of a node's record.
+/// Loads the timeline from a node's recording directory.
 pub fn kept_timeline(dir: &Path) -> Timeline {
     load(&dir.join(TIMELINE)).unwrap_or_default()
 }
@@ -37,12 +38,13 @@ pub(crate) fn keep_timeline(dir: &Path, timeline: &Timeline) -> std::io::Result<
     store(&dir.join(TIMELINE), timeline)
 }
 
-/// The incidents of the node's earlier processes, as they were told.
+/// Loads the incidents saved by earlier runs of this node, as JSON.
 pub(crate) fn kept_incidents(dir: &Path) -> Vec<Value> {
     load(&dir.join(INCIDENTS)).unwrap_or_default()
 }
 
-/// Those that go on count as over now: the next process finds them anew if they are not.
+/// Saves the incidents, marking open ones as ended now. The next run detects them again if they
+/// persist.
 pub(crate) fn keep_incidents(dir: &Path, mut all: Vec<Value>, now_ms: u64) -> std::io::Result<()> {
     for past in all.iter_mut().filter(|past| past.is_object() && past["until_ms"].is_null()) {
         past["until_ms"] = now_ms.into();
@@ -50,7 +52,8 @@ pub(crate) fn keep_incidents(dir: &Path, mut all: Vec<Value>, now_ms: u64) -> st
     store(&dir.join(INCIDENTS), &all)
 }
 
-/// A setting's value as it is kept. Texts may hold passwords: of these it is only known that they differ.
+/// Returns the stored form of a setting's value. Strings may contain passwords, so only their
+/// checksum is kept.
 pub fn setting(value: &Value) -> String {
     match value.as_str() {
         Some(text) => format!("{HIDDEN}{:x}", synod_base::crc32c_append(&[text.as_bytes()])),
@@ -58,11 +61,12 @@ pub fn setting(value: &Value) -> String {
     }
 }
 
-/// The settings that differ from those of the last start, in words. These are kept for the next one.
+/// Describes the settings that changed since the last start, and saves the current ones for the
+/// next.
 pub(crate) fn new_settings(dir: &Path, now: &BTreeMap<String, String>) -> Vec<String> {
     let file = dir.join(SETTINGS);
     let was: BTreeMap<String, String> = load(&file).unwrap_or_default();
-    // Without the file, the next start has nothing to compare with.
+    // If this fails, the next start has no current baseline to compare with.
     let _ = store(&file, now);
     let words = |(name, value): (&String, &String)| {
         let before = was.get(name).filter(|before| *before != value)?;
@@ -74,15 +78,16 @@ pub(crate) fn new_settings(dir: &Path, now: &BTreeMap<String, String>) -> Vec<St
     now.iter().filter_map(words).collect()
 }
 
-/// Whether this node knows what the others knew a round ago: one that catches up would take old changes for
-/// new ones. `most` is what they had applied then, and becomes what they have now.
+/// Returns whether this node has applied everything that the members had applied one round ago. A
+/// node that is catching up would report old changes as new. `most` holds the previous round's
+/// highest applied index and is updated.
 pub(crate) fn is_current(handle: &Handle, nodes: &[Node], most: &mut Option<u64>) -> bool {
     let told = nodes.iter().filter_map(|node| node.signals.as_ref());
     let before = std::mem::replace(most, told.map(|signals| signals.applied).max());
     handle.leader().is_some() && before.is_some_and(|most| handle.published().applied() >= most)
 }
 
-/// Members, cells, users, and the releases of these services.
+/// Describes the members, cells, users and the releases of `services`.
 pub(crate) fn things(handle: &Handle, services: &[Service]) -> Things {
     let (published, status) = (handle.published(), handle.status());
     let members = published.members().values().filter(|member| !member.name.is_empty());

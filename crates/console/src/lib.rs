@@ -1,10 +1,11 @@
-//! The pages for people: what is wrong and why, as JSON and in a browser.
+//! The web console and its JSON endpoints, which show what is wrong with the cluster and why.
 //!
 //! **Invariants**
-//! - All is answered from what this node has and what the others answer: no quorum is needed.
-//! - Nothing is loaded from elsewhere, and a browser is told so.
+//! - Every response is built from this node's state and the other nodes' replies, so no quorum is
+//!   needed.
+//! - Pages load no external resources, and a Content Security Policy enforces this.
 //!
-//! **Must not know**: how a verdict is found.
+//! **Must not know**: how the diagnosis reaches a verdict.
 
 mod changes;
 mod members;
@@ -27,41 +28,41 @@ use synod_diagnose::{Jobs, Series, ZooKeeper};
 use synod_host::Handle;
 use synod_http::{Body, Caller, Counts, Front, Need, Request, about_node};
 
-/// Where a node tells its signals.
+/// Path at which a node serves its signals.
 pub const SIGNALS: &str = "/synod/signals";
-/// Where it shows the last lines of its log.
+/// Path at which a node serves its most recent log lines.
 pub const LOG: &str = "/synod/log";
 
-/// Asks another node, by the URL of its clients' port, for a page; `None`: it does not answer.
+/// Fetches a URL on another node's client port. Resolves to `None` if the node does not respond.
 pub type Ask =
     Arc<dyn Fn(String) -> Pin<Box<dyn Future<Output = Option<Bytes>> + Send>> + Send + Sync>;
 
 const TEXT: &str = "text/plain; charset=utf-8";
 
-/// What a page of the console may load and reach: this node.
+/// Content Security Policy that restricts console pages to this node.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
                       connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// What a node knows of itself beside its state, and what it may do.
+/// This node's console settings, and its sources of signals outside the replicated state.
 #[derive(Clone)]
 pub struct Own {
-    /// Bytes of the disk for what the members tell.
+    /// Disk space for recording the members' signals, in bytes.
     pub record_bytes: u64,
-    /// Hand leadership over while this node's disk, processors or memory are sick.
+    /// Whether to transfer leadership while this node's disk, CPU or memory is unhealthy.
     pub heal: bool,
-    /// After how long without a leader it stands for election, ms.
+    /// Election timeout in milliseconds.
     pub election_ms: u64,
-    /// Bytes of the first cell's keyspace at which writes are refused; 0: none.
+    /// Keyspace size of the first cell, in bytes, at which writes are rejected. 0 means unlimited.
     pub quota_bytes: u64,
-    /// Its settings by name, each as [`setting`] gives it.
+    /// Settings by name, each encoded by [`setting`].
     pub settings: BTreeMap<String, String>,
-    /// What else can be changed in the cluster, beside members, cells, users and services.
+    /// Lists objects to track in the timeline besides members, cells, users and services.
     pub things: fn(&Handle) -> Things,
-    /// Its clients.
+    /// Client statistics.
     pub clients: Arc<Counts>,
-    /// What it tells of jobs.
+    /// Returns the job signals.
     pub jobs: Arc<dyn Fn() -> Jobs + Send + Sync>,
-    /// What it tells of ZooKeeper's clients.
+    /// Returns the signals about ZooKeeper clients.
     pub zookeeper: Arc<dyn Fn() -> ZooKeeper + Send + Sync>,
     /// See [`synod_diagnose::Signals::series`].
     pub series: Arc<dyn Fn() -> Option<Series> + Send + Sync>,
@@ -73,8 +74,8 @@ pub struct Own {
     pub open: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
 }
 
-/// Adds the console and what it asks for, and begins to record what the members tell. Call it within
-/// a runtime: the signals are watched there.
+/// Registers the console's routes and starts recording the members' signals. Must be called within
+/// a Tokio runtime, on which it spawns tasks.
 pub fn route(front: &mut Front, handle: &Handle, ask: Ask, own: Own) -> Recording {
     let watched = signals::watch(handle.clone(), own.clone());
     let members = Members::new(handle.clone(), watched, ask);
@@ -129,7 +130,7 @@ pub fn route(front: &mut Front, handle: &Handle, ask: Ask, own: Own) -> Recordin
     recording
 }
 
-/// What the query of a request says for this name.
+/// Returns the value of a query parameter.
 pub fn asked_for(request: &Request, name: &str) -> Option<String> {
     let mut pairs = form_urlencoded::parse(request.uri().query()?.as_bytes());
     pairs.find(|(known, _)| known == name).map(|(_, value)| value.into_owned())

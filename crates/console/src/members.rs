@@ -1,4 +1,5 @@
-//! What the members tell: each by itself, or another that still reaches it. A member that ends says why.
+//! Collects each member's signals, either directly or through another member that can still reach
+//! it. A member that shuts down reports its reason.
 
 use crate::signals::{Watched, id, unix_ms};
 use crate::{Ask, SIGNALS};
@@ -11,39 +12,40 @@ use synod_diagnose::{End, Node, Signals};
 use synod_host::Handle;
 use tokio::net::TcpStream;
 
-/// A member that others hear, and that is too busy to answer, is still what it told so shortly before.
+/// How long a member's last signals are reused while it is too busy to respond but peers still hear
+/// from it.
 const TOLD_WITHIN: Duration = Duration::from_secs(10);
-/// Who ends waits no longer for others to take notice.
+/// How long a stopping node waits for the others to fetch its shutdown reason.
 const NOTICE_WITHIN: Duration = Duration::from_secs(1);
-/// A member that is still heard so long after it said that it ends is taken to run again. It may only be
-/// slow to end, so its words are forgotten later.
+/// A member that peers still hear from this long after it announced its shutdown is considered
+/// running again. It may only be slow to stop, so its reason is kept until `ENDED_AT_LAST`.
 const ENDED_WITHIN: Duration = Duration::from_secs(10);
 const ENDED_AT_LAST: Duration = Duration::from_secs(60);
-/// A machine that refuses a connection does so at once.
+/// Timeout of the closed-port probe. A host refuses a connection immediately.
 const REFUSED_WITHIN: Duration = Duration::from_millis(200);
 
-/// The members, as this node can ask them.
+/// A client for querying the cluster's members.
 #[derive(Clone)]
 pub(crate) struct Members {
     pub handle: Handle,
     pub watched: Watched,
     pub ask: Ask,
-    /// Members that ended, by id: why, and when they said so.
+    /// Shutdown reason and time of each stopped member, by ID.
     ended: Arc<Mutex<BTreeMap<String, (String, Instant)>>>,
-    /// What each told last, and when.
+    /// Each member's last signals and the time they were received.
     last: Arc<Mutex<BTreeMap<String, (Node, Instant)>>>,
-    /// Members that start, and since when.
+    /// Members that are starting, with the time this was first seen.
     starting: Arc<Mutex<BTreeMap<String, Instant>>>,
 }
 
-/// Whether the machine at this URL says that nobody listens there.
+/// Returns whether a connection to this URL is refused.
 async fn is_closed(url: &str) -> bool {
     let address = url.split_once("://").map_or(url, |(_, address)| address);
     let dialled = tokio::time::timeout(REFUSED_WITHIN, TcpStream::connect(address)).await;
     dialled.is_ok_and(|dialled| dialled.is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused))
 }
 
-/// An event that tells of members by their ids, in their names.
+/// Replaces the member IDs in an event with member names.
 pub(crate) fn in_names(event: String, nodes: &[Node]) -> String {
     let known = nodes.iter().filter(|node| !node.name.is_empty());
     known.fold(event, |event, node| event.replace(&format!("n{}", node.id), &node.name))
@@ -69,7 +71,7 @@ impl Members {
         self.last().retain(|id, _| listed(id));
     }
 
-    /// Members with their ids and names, and where clients reach them.
+    /// Returns each member's ID, name and client URL, sorted by name.
     pub fn list(&self) -> Vec<Node> {
         let published = self.handle.published();
         let all = published.members().values().map(|member| {
@@ -86,12 +88,12 @@ impl Members {
         all
     }
 
-    /// All members, each with what it tells, if it answers here or to another one.
+    /// Returns all members, with the signals of those reachable directly or through another member.
     pub async fn nodes(&self) -> Vec<Node> {
         let list = self.list();
         self.forget_all_but(&list);
         let mut nodes = self.ask_each(list, |node| format!("{}{SIGNALS}", node.url)).await;
-        // Whom this node does not reach, others may.
+        // Other members may reach a node that this one cannot.
         let reaches = |node: &Node, other: &Node| {
             let peers = node.signals.iter().flat_map(|signals| &signals.peers);
             peers.into_iter().any(|p| p.id == other.id && p.connected && !p.suspected)
@@ -144,8 +146,8 @@ impl Members {
         nodes
     }
 
-    /// A node opens its port for peers first, and that for clients when it has read its data. One that stands
-    /// still has both open, and one that does not run neither.
+    /// Marks members that are starting. A node opens its peer port first, and its client port after
+    /// loading its data. A stalled node has both open, and a stopped node neither.
     async fn mark_starting(&self, nodes: &mut [Node]) {
         let own =
             nodes.iter().find(|node| self.is_own(node)).and_then(|node| node.signals.as_ref());
@@ -153,7 +155,8 @@ impl Members {
         let mut starts = Vec::new();
         for node in nodes.iter().filter(|node| node.signals.is_none()) {
             let Some(peer) = peers.iter().find(|peer| peer.id == node.id) else { continue };
-            // One that stops closes them in the other order.
+            // A stopping node also has only its peer port open, since it closes the ports in
+            // reverse order.
             let stops = node.ended.is_some() && !peer.mute;
             if !peer.refused && !peer.another && !stops && is_closed(&node.url).await {
                 starts.push(node.id.clone());
@@ -167,13 +170,14 @@ impl Members {
         }
     }
 
-    /// The latest decisions and slow requests of the member with this name.
+    /// Returns the recent decisions and slow requests of the named member.
     pub async fn events(&self, name: &str) -> Option<Bytes> {
         let text = self.page(name, "/synod/events").await?;
         Some(in_names(String::from_utf8_lossy(&text).into_owned(), &self.list()).into())
     }
 
-    /// A page of the member with this name. It is asked for with a member's rights, which are all.
+    /// Fetches `path` from the named member. The request uses member credentials, which have full
+    /// access.
     pub async fn page(&self, name: &str, path: &'static str) -> Option<Bytes> {
         let node = self.list().into_iter().find(|node| node.name == name)?;
         (self.ask)(format!("{}{path}", node.url)).await
@@ -196,7 +200,7 @@ impl Members {
         nodes
     }
 
-    /// Asks for what a member tells, and remembers if it says that it ends.
+    /// Fetches a member's signals and remembers any shutdown reason.
     async fn ask(&self, node: Node, url: String) -> Node {
         if self.is_own(&node) {
             return Node { signals: Some(self.watched.signals()), ..node };
@@ -204,11 +208,11 @@ impl Members {
         let asked = unix_ms(SystemTime::now());
         let answer = (self.ask)(url).await;
         let signals = answer.and_then(|a| serde_json::from_slice::<Signals>(&a).ok());
-        // After a disk was lost another member answers at the same address.
+        // After a disk loss, a different member responds at the same address.
         let instead = signals.as_ref().map(|told| told.id.clone()).filter(|id| *id != node.id);
         let instead = instead.unwrap_or_default();
         let signals = signals.filter(|_| instead.is_empty());
-        // Half of the way there and back lies before its answer.
+        // Assume that the member read its clock halfway through the round trip.
         let middle = asked.midpoint(unix_ms(SystemTime::now())) as i64;
         let told = signals.as_ref().map_or(0, |signals| signals.clock_ms) as i64;
         let ahead_ms = if told > 0 { told - middle } else { 0 };
@@ -227,17 +231,17 @@ impl Members {
         Node { signals, ahead_ms, ended: end, instead, ..node }
     }
 
-    /// What one member tells, if it answers: for another that does not reach it, or for itself, so that it
-    /// is asked while it still can say why it ends.
+    /// Fetches one member's signals. The caller is either a node that cannot reach the member, or
+    /// the member itself, which wants its shutdown reason fetched before it exits.
     pub async fn one(&self, id: &str) -> Option<Signals> {
         let node = self.list().into_iter().find(|node| node.id == id)?;
         let url = format!("{}{SIGNALS}", node.url);
-        // It goes on if the member that ends stops waiting for the answer.
+        // Spawn, so that the fetch continues if the stopping member disconnects.
         let members = self.clone();
         tokio::spawn(async move { members.ask(node, url).await }).await.ok()?.signals
     }
 
-    /// Lets the others know why this node ends.
+    /// Announces this node's shutdown reason to the other members.
     pub async fn end(&self, why: &str) {
         self.watched.end(why);
         let own = id(Some(self.handle.id()));

@@ -1,4 +1,4 @@
-//! The files that a browser gets, and the way to them from `/`.
+//! The console's static files, and the redirect from `/`.
 
 use crate::{page, refuse};
 use bytes::Bytes;
@@ -17,7 +17,7 @@ const FILES: &[(&str, &[u8])] = files! {
     "now.js" "objects.js" "patch.js" "query.js" "services.js" "sessions.js" "zookeeper.js"
 };
 
-/// What is asked for below [`CONSOLE`].
+/// Serves a static file under [`CONSOLE`].
 pub(crate) async fn file(request: Request, _: Caller) -> Response<Body> {
     at(request.uri().path())
 }
@@ -36,12 +36,12 @@ fn at(path: &str) -> Response<Body> {
     }
 }
 
-/// Whether somebody has typed the node's address, and nothing else.
+/// Returns whether the request is a read of `/`.
 pub fn is_root(request: &Request) -> bool {
     request.uri().path() == "/" && only_reads(request.method())
 }
 
-/// The API that has all other paths, with a way from `/` to the console.
+/// Wraps the fallback API and redirects browsers from `/` to the console.
 pub struct Rooted<A>(pub A);
 
 impl<A: Api> Api for Rooted<A> {
@@ -49,7 +49,7 @@ impl<A: Api> Api for Rooted<A> {
         if !is_root(&request) {
             return self.0.answer(request, caller);
         }
-        // Programs get what etcd gives them.
+        // Clients other than browsers get a 404, as from etcd.
         let mut response =
             refuse(StatusCode::NOT_FOUND, "404 page not found; the console is at /console");
         let accepts = request.headers().get(header::ACCEPT).and_then(|all| all.to_str().ok());

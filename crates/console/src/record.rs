@@ -1,5 +1,5 @@
-//! What the members tell, noted once a second on this node's disk: so a node that is gone, and a
-//! moment that has passed, can still be judged.
+//! Records the members' signals on this node's disk once a second, so that a dead node or a past
+//! moment can still be diagnosed.
 
 use crate::changes::{self, Things};
 use crate::members::{Members, in_names};
@@ -22,37 +22,39 @@ use synod_http::Body;
 use synod_recorder::Recorder;
 
 const NOTE_EVERY: Duration = Duration::from_secs(1);
-/// A record tells of a moment that is no more than so many seconds later.
+/// Maximum time, in seconds, between a record and the later moment it is used for.
 const GAP_S: u64 = 10;
-/// Records that may wait for the disk. One that hangs drops later ones, and holds nobody up.
+/// Capacity of the write queue. If the disk hangs, later records are dropped instead of blocking.
 const WAITING_MAX: usize = 8;
-/// After a look at the keyspace comes a pause that is so many times as long, and no longer than this.
+/// The interval between keyspace scans is this multiple of the scan's duration, up to `PAUSE_MAX`.
 const PAUSE_TIMES: u32 = 200;
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// How often the incidents are written while one goes on.
+/// Interval for saving the incidents while any is open.
 const INCIDENTS_EVERY: Duration = Duration::from_secs(10);
-/// A disk that does not take the last words within this time goes without them.
+/// Timeout for writing the final record at shutdown.
 const LAST_WORDS_WITHIN: Duration = Duration::from_millis(500);
-/// The record takes no more than this part of the disk, and none that has not so many times the room.
+/// The recording uses at most the disk size divided by this value. It is created only if
+/// `ROOM_TIMES` its size is free.
 const PART_OF_DISK: u64 = 100;
 const ROOM_TIMES: u64 = 10;
 
-/// A node that leads is sick for so long before it hands leadership over, ms.
+/// Time in milliseconds that a leader must be unhealthy before it transfers leadership.
 const SICK_MS: u64 = 5_000;
-/// It does so no more often than this: two sick nodes must not play ball.
+/// Minimum interval between transfers, so that two unhealthy nodes do not pass leadership back and
+/// forth.
 const HEAL_AGAIN: Duration = Duration::from_secs(60);
 const HAND_OVER_WITHIN: Duration = Duration::from_secs(2);
 
-/// The record of a node that runs.
+/// A handle to a running node's recording.
 #[derive(Clone)]
 pub struct Recording(Arc<Shared>);
 
-/// What goes to the disk.
+/// A message to the writer thread.
 enum ToWrite {
-    /// With whom to tell that it is there.
+    /// A record, and optionally a channel to notify once it is written.
     Record(Record, Option<SyncSender<()>>),
     Timeline(Timeline),
-    /// With the present time.
+    /// The incidents and the current time.
     Incidents(Vec<Value>, u64),
 }
 
@@ -61,16 +63,15 @@ struct Shared {
     members: Members,
     dir: PathBuf,
     history: Mutex<History>,
-    /// Incidents of the processes before this one.
+    /// Incidents from earlier runs.
     earlier: Vec<Value>,
     timeline: Mutex<Timeline>,
     registry: Registry,
-    /// To the thread that writes; nothing is recorded without it.
+    /// Channel to the writer thread, or `None` if recording is disabled.
     writer: Option<SyncSender<ToWrite>>,
 }
 
-/// When something that has to be read from the keyspace is read again: not unless it was written, and the
-/// longer it takes, the more rarely.
+/// Paces a keyspace scan: it repeats only after a write, and slower scans repeat less often.
 struct Pace {
     applied: Option<u64>,
     next: Instant,
@@ -81,7 +82,7 @@ impl Pace {
         Pace { applied: None, next: Instant::now() }
     }
 
-    /// Whether it is due; then it counts as begun, and the time is given.
+    /// Starts a scan if one is due, and returns its start time.
     fn begin(&mut self, handle: &Handle) -> Option<Instant> {
         let (now, applied) = (Instant::now(), Some(handle.published().applied()));
         (now >= self.next && std::mem::replace(&mut self.applied, applied) != applied)
@@ -106,7 +107,7 @@ impl Recording {
         let published = handle.published();
         let name = published.members().get(&handle.id()).map(|member| member.name.clone());
         let writer = (bytes > 0).then(|| {
-            // The thread says so if the folder cannot be made.
+            // The writer thread logs an error if the directory cannot be created.
             let _ = std::fs::create_dir_all(&dir);
             let _ = members.watched.new_settings.set(changes::new_settings(&dir, &own.settings));
             let (to, records) = sync_channel(WAITING_MAX);
@@ -140,7 +141,7 @@ impl Recording {
         let (mut of_services, mut of_things, mut applied) = (Pace::new(), Pace::new(), None);
         loop {
             tokio::time::sleep(NOTE_EVERY).await;
-            // A check settles without a write.
+            // A flapping check can settle without any write, so force a rescan.
             if all_services.iter().any(|service| !service.flapping.is_empty()) {
                 of_services.applied = None;
             }
@@ -200,14 +201,15 @@ impl Recording {
         }
     }
 
-    /// Has it written, if this node records. The disk may hang: then it is lost.
+    /// Queues a write if recording is enabled. The write is dropped if the disk hangs and the queue
+    /// is full.
     fn keep(&self, what: impl FnOnce() -> ToWrite) {
         if let Some(writer) = &self.0.writer {
             let _ = writer.try_send(what());
         }
     }
 
-    /// Notes what has changed of these things, and keeps the timeline if it has something new.
+    /// Adds any changes in `things` to the timeline, and saves the timeline if it changed.
     fn compare(&self, at_ms: u64, things: Things) {
         let mut timeline = self.timeline();
         things.into_iter().for_each(|(kind, all)| timeline.look(at_ms, kind, all));
@@ -216,13 +218,14 @@ impl Recording {
         }
     }
 
-    /// Gives up leadership if this node is sick and another is not; in words what was done.
+    /// Transfers leadership if this node is unhealthy and another is healthy. Returns a description
+    /// of the transfer.
     async fn hand_over(&self, handle: &Handle, found: &Diagnosis) -> Option<String> {
         if !handle.leads() {
             return None;
         }
         let (incident, to) = successor(found, &self.0.name)?;
-        // What is seen only for a moment is no reason.
+        // Ignore transient incidents.
         self.history()
             .since(incident)
             .filter(|since| unix_ms(SystemTime::now()) > since + SICK_MS)?;
@@ -250,15 +253,15 @@ impl Recording {
         &self.0.registry
     }
 
-    /// Bytes that are free on the disk of each node that tells, by its name.
+    /// Returns the name and free disk bytes of each node that reports them.
     pub async fn free_disks(&self) -> Vec<(String, u64)> {
         let nodes = self.0.members.nodes().await.into_iter();
         nodes.filter_map(|node| Some((node.name, node.signals?.disk?.0))).collect()
     }
 
-    /// Notes why the node ends, and tells the others.
+    /// Records the shutdown reason and announces it to the other members.
     pub async fn end(&self, why: &str) {
-        // The system has one error for a disk without bytes and one without inodes.
+        // The OS returns the same error for running out of space and out of inodes.
         let inodes = synod_host::machine::inodes(self.0.members.handle.data_dir());
         let lacks = why.contains("No space left") && inodes.is_some_and(|(_, free)| free == 0);
         let why = &if lacks { format!("{why}; {NO_INODES}") } else { why.to_owned() };
@@ -272,7 +275,7 @@ impl Recording {
         }
     }
 
-    /// The incidents that go on, and the latest that this node has seen end; the newest first.
+    /// Returns the open and recently ended incidents, newest first.
     pub(crate) fn incidents(&self) -> Vec<Value> {
         let mut all = self.history().all();
         let timeline = self.timeline();
@@ -287,12 +290,12 @@ impl Recording {
         all
     }
 
-    /// What was changed, the newest first.
+    /// Returns the changes, newest first.
     pub(crate) fn changes(&self) -> Vec<Changed> {
         self.timeline().all()
     }
 
-    /// How the cluster is, since when each incident is there, and after which change.
+    /// Diagnoses the cluster now, with each incident's start time and the change that preceded it.
     pub(crate) async fn now(&self) -> Diagnosis {
         let mut found = judge(self.0.members.nodes().await, &self.0.registry.services());
         let (history, now_ms) = (self.history(), unix_ms(SystemTime::now()));
@@ -302,7 +305,7 @@ impl Recording {
         found
     }
 
-    /// How the cluster was at a moment.
+    /// Diagnoses the cluster at a past time from the recording.
     pub(crate) async fn at(&self, at_ms: u64) -> Result<Response<Body>, String> {
         let dir = self.0.dir.clone();
         let found = tokio::task::spawn_blocking(move || synod_recorder::find(&dir, at_ms)).await;
@@ -326,7 +329,8 @@ impl Recording {
     }
 }
 
-/// Writes records until nobody sends any. Tells first how the process before this one ended.
+/// Writes records until the channel closes. First passes the previous run's shutdown reason to
+/// `before`.
 fn write(
     dir: &std::path::Path,
     bytes: u64,
@@ -353,7 +357,8 @@ fn write(
             ToWrite::Timeline(timeline) => (changes::keep_timeline(dir, &timeline), None),
             ToWrite::Incidents(all, now_ms) => (changes::keep_incidents(dir, all, now_ms), None),
             ToWrite::Record(mut record, done) => {
-                // A node goes on noting while its last clients leave, and the last record says why it ended.
+                // Recording continues while clients drain, so repeat the shutdown reason to keep it
+                // in the last record.
                 end = if record.end.is_empty() { end } else { record.end };
                 record.end = end.clone();
                 let Ok(text) = serde_json::to_vec(&record) else { continue };

@@ -1,5 +1,5 @@
-//! The services that users have registered, as this node's copy of the keyspace has them, and how their
-//! checks went.
+//! Registered services and their health check history, read from this node's replica of the
+//! keyspace.
 
 use crate::signals::unix_ms;
 use std::collections::{BTreeMap, VecDeque};
@@ -25,9 +25,10 @@ impl Registry {
         self.checks.lock().unwrap_or_else(PoisonError::into_inner).of(service)
     }
 
-    /// All services as they are now.
+    /// Returns the current state of all services.
     pub fn services(&self) -> Vec<Service> {
-        // Held while it reads: an older state after a newer one would look like a turn.
+        // Hold the lock while reading, or an older state applied after a newer one would look like
+        // a transition.
         let mut checks = self.checks.lock().unwrap_or_else(PoisonError::into_inner);
         let instances = registry::known_here(&self.handle, "").unwrap_or_default();
         let checked = instances.iter().map(|one| Checked {

@@ -1,4 +1,4 @@
-//! This node's signals, looked at twice a second.
+//! This node's health signals, sampled twice a second.
 
 use crate::Own;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -13,23 +13,24 @@ use synod_mvcc::KeyRange;
 use synod_services::deadlock;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// How often the leader looks for deadlocks, if something was written.
+/// Interval of the leader's deadlock detection, which runs only after a write.
 const DEADLOCKS_EVERY: Duration = Duration::from_secs(5);
-/// Looks that the means are taken over: ten seconds.
+/// Number of samples in the averaging window (ten seconds).
 const LOOKS: usize = 20;
-/// The last of them, which writes to the log are judged by: a disk that becomes slow is seen soon.
+/// Shorter window for log write latency, so that a slowing disk is detected quickly.
 const LATEST: usize = 6;
-/// Changes of leader that are remembered.
+/// Number of leader changes remembered.
 const CHANGES: usize = 20;
-/// Kinds of requests that are told of.
+/// Number of top request kinds reported.
 const ASKS: usize = 5;
-/// Exposed proxies that are reported, and the bytes that are read for that.
+/// Maximum number of exposed proxies reported, and of bytes read to list them.
 const PROXIES: usize = 20;
 const PROXIES_BYTES: usize = 4 << 10;
-/// A clock that went back is told of for no longer: it may have been years ahead.
+/// How long a backward clock jump is reported. The clock may have been years ahead and never catch
+/// up.
 const CLOCK_BACK_TOLD: Duration = Duration::from_secs(3_600);
 
-/// Sums as they stood at one look.
+/// One sample of the cumulative counters.
 struct Look {
     at: Instant,
     writes: u64,
@@ -43,54 +44,54 @@ struct Look {
     peers: BTreeMap<NodeId, Sums>,
 }
 
-/// Of a peer, so far.
+/// Cumulative counters of one peer.
 #[derive(Clone, Copy, Default)]
 struct Sums {
     trips: u64,
-    /// Seconds that these took.
+    /// Total round-trip time in seconds.
     trips_s: f64,
-    /// On the present connection.
+    /// TCP segment counters of the current connection.
     segments: Segments,
 }
 
 #[derive(Default)]
 struct Past {
     looks: VecDeque<Look>,
-    /// Bytes of memory: all, and what could be had.
+    /// Total and available memory in bytes.
     memory: Option<(u64, u64)>,
     leaders: VecDeque<(String, Instant)>,
-    /// Since when other cells have had no leader, by their numbers.
+    /// For each leaderless cell, by number, the time since which it has had no leader.
     leaderless: BTreeMap<u32, Instant>,
-    /// Who waits for whom in a circle, if this node leads.
+    /// The current wait-for cycle, if this node is the leader.
     deadlock: Vec<Waits>,
-    /// The latest time that the clock on the wall has shown, ms since 1970, and when.
+    /// The highest wall clock reading in Unix milliseconds, and when it was taken.
     latest: Option<(u64, Instant)>,
-    /// Members whose long answers do not arrive, by id.
+    /// IDs of members whose large responses are being lost.
     large_lost: BTreeSet<String>,
 }
 
-/// What is known of this node.
+/// Collects this node's signals.
 #[derive(Clone)]
 pub(crate) struct Watched {
     handle: Handle,
     own: Own,
     past: Arc<Mutex<Past>>,
-    /// How the process before this one ended.
+    /// The previous run's shutdown reason.
     pub(crate) before: Arc<OnceLock<String>>,
-    /// Settings that differ from those of that process.
+    /// Settings that changed since the previous run.
     pub(crate) new_settings: Arc<OnceLock<Vec<String>>>,
-    /// Why this one ends, once it does.
+    /// This run's shutdown reason, once known.
     ends: Arc<OnceLock<String>>,
-    /// The clock on the wall may jump.
+    /// Monotonic start time, since the wall clock may jump.
     since: Instant,
 }
 
-/// As text; none is empty.
+/// Formats a node ID as hex, or `None` as an empty string.
 pub(crate) fn id(of: Option<NodeId>) -> String {
     of.map_or(String::new(), |id| format!("{:x}", id.0))
 }
 
-/// Begins to watch, for as long as anybody may ask.
+/// Starts sampling, which continues until every clone of the result is dropped.
 pub(crate) fn watch(handle: Handle, own: Own) -> Watched {
     let (past, before, new_settings, ends) = Default::default();
     let watched = Watched { handle, own, past, before, new_settings, ends, since: Instant::now() };
@@ -127,10 +128,10 @@ async fn find_deadlocks(handle: Handle, past: Weak<Mutex<Past>>) {
     }
 }
 
-/// Seconds of processors that this process has used. Linux counts hundredths, in the 14th and 15th field.
+/// Returns this process's CPU time in seconds. Linux reports it in hundredths, in fields 14 and 15.
 fn used_s() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // The second field is the program's name, which may have spaces.
+    // Field 2 is the command name, which may contain spaces.
     let fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
     fields.map(|ticks| Some(ticks.parse::<f64>().ok()? / 100.0)).sum()
 }
@@ -189,7 +190,7 @@ fn look(handle: &Handle, past: &Mutex<Past>) {
     }
 }
 
-/// Milliseconds since 1970.
+/// Converts a time to Unix milliseconds.
 pub(crate) fn unix_ms(at: SystemTime) -> u64 {
     at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
@@ -202,12 +203,13 @@ fn alarm(kind: synod_mvcc::AlarmKind) -> &'static str {
     }
 }
 
-/// As text, each kind once for each member that has it.
+/// Returns the alarm names, one per member and kind.
 fn alarms_of(handle: &Handle) -> Vec<String> {
     handle.published().alarms().iter().map(|(_, kind)| alarm(*kind).to_owned()).collect()
 }
 
-/// What this node had forgotten in any of its cells.
+/// Describes the consensus state that this node had lost at startup, for the first cell that
+/// reports a loss.
 fn forgot(handle: &Handle) -> String {
     let cells = handle.of_all_cells();
     let first = cells.iter().map(Handle::forgot).find(|what| !what.is_empty());
@@ -224,7 +226,8 @@ fn snapshots(handle: &Handle) -> Vec<synod_diagnose::SnapshotTransfer> {
     transfers.collect()
 }
 
-/// The addresses that exposed proxies have recorded. Only the leader reports them: others may lag.
+/// Returns the addresses that exposed proxies have recorded. Only the leader reports them, since
+/// followers may lag.
 fn exposed_proxies(handle: &Handle) -> Vec<String> {
     if !handle.leads() {
         return Vec::new();
@@ -237,7 +240,7 @@ fn exposed_proxies(handle: &Handle) -> Vec<String> {
     pairs.iter().filter_map(|kv| parse(&kv.value)).map(|address| address.to_string()).collect()
 }
 
-/// Who asks for much, and for what.
+/// Converts a client's request statistics to the signal type.
 fn told(Asked { client, call, keys, rate, open }: Asked) -> Asks {
     Asks { client, call, keys, rate, open }
 }
@@ -257,7 +260,8 @@ impl Watched {
         cells.collect()
     }
 
-    /// When the first of what it shows to clients and members ends; 0: it shows none.
+    /// Returns the earliest expiry of the client-facing and peer certificates, or 0 if there are
+    /// none.
     fn certificate_ends_s(&self) -> i64 {
         let all = self.own.clients.tls().into_iter().chain(self.handle.tls());
         all.map(|tls| tls.expires()).filter(|end| *end > 0).min().unwrap_or_default()
@@ -266,7 +270,7 @@ impl Watched {
     fn mistakes(&self) -> Mistakes {
         let clients = &self.own.clients;
         let of = |which| clients.mistakes(which).most(ASKS).0.into_iter().map(told).collect();
-        // All nodes record it each second, so it is left out while it is far from the limit.
+        // Every node records this each second, so omit it while it is far below the limit.
         let greediest = clients.greediest().filter(|(_, open)| open * 2 > clients.most_of_one());
         Mistakes {
             credentials: of(Mistake::Credentials),
@@ -277,17 +281,17 @@ impl Watched {
         }
     }
 
-    /// From now on it tells that it ends.
+    /// Sets the shutdown reason reported in the signals.
     pub fn end(&self, why: &str) {
         let _ = self.ends.set(why.to_owned());
     }
 
-    /// From now on it tells that the long answers of these members do not arrive.
+    /// Sets the members whose large responses are being lost.
     pub fn lose_large(&self, members: BTreeSet<String>) {
         self.past.lock().unwrap_or_else(|e| e.into_inner()).large_lost = members;
     }
 
-    /// How the node hears each of the others.
+    /// Returns the state of the link to each peer.
     fn peers(&self, past: &Past) -> Vec<Peer> {
         let handle = &self.handle;
         let (connected, silent) = (handle.connected(), handle.silent());
@@ -299,7 +303,7 @@ impl Watched {
         let peers = handle.hearings().into_iter().map(|(peer, hearing)| {
             let (from, to) = sums(&peer).unwrap_or_default();
             let trips = to.trips.saturating_sub(from.trips);
-            // A new connection counts from nothing.
+            // A new connection's counters start at zero.
             let is_same = to.segments.sent >= from.segments.sent;
             let before = if is_same { from.segments } else { Segments::default() };
             let sent = to.segments.sent - before.sent;
@@ -323,7 +327,7 @@ impl Watched {
         peers.collect()
     }
 
-    /// As they are now.
+    /// Returns the current signals.
     pub fn signals(&self) -> Signals {
         let (handle, published) = (&self.handle, self.handle.published());
         let past = self.past.lock().unwrap_or_else(|e| e.into_inner());

@@ -1,17 +1,17 @@
-//! Whether large packets come from the other members. Heartbeats are small and cannot show that.
+//! Detects links that drop large packets. Heartbeats are too small to reveal this.
 
 use crate::SIGNALS;
 use crate::members::Members;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// More than fits a jumbo frame.
+/// Probe size, larger than a jumbo frame.
 pub(crate) const LARGE_BYTES: usize = 10_000;
 const TRY_EVERY: Duration = Duration::from_secs(3);
-/// Long answers that have to be lost in a row, each followed by a short one that is not.
+/// Number of consecutive large probes that must fail, each followed by a small one that succeeds.
 const LOST_TIMES: usize = 3;
 
-/// Asks each member for a long answer now and then, for as long as the node runs.
+/// Periodically probes every other member for a large response.
 pub(crate) async fn try_links(members: Members) {
     loop {
         tokio::time::sleep(TRY_EVERY).await;
