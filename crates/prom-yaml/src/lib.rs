@@ -1,7 +1,8 @@
-//! `prometheus.yml` as it stands: the names of Prometheus 3.x. What is known and has no
-//! effect here is noted, so that it can be told; what is unknown is an error.
+//! The schema of `prometheus.yml`, with the field names of Prometheus 3.x. Known but unsupported
+//! fields are tracked so that they can be reported. Unknown fields are errors.
 //!
-//! **Why a crate**: reading so many names is much code that runs once. Here it is compiled for size.
+//! **Why a crate**: deserialising so many fields generates a lot of code that runs once, so this
+//! crate is optimised for size.
 //!
 //! **Must not know**: what the settings mean.
 
@@ -10,32 +11,32 @@
 use serde::de::{Deserialize, DeserializeOwned, Deserializer, IgnoredAny};
 use std::collections::BTreeMap;
 
-/// Reads YAML, or nothing; errors name line and column.
+/// Parses a YAML document, which may be empty. Errors include the line and column.
 fn read<T: DeserializeOwned + Default>(text: &str) -> Result<T, String> {
     let read = synod_rules::yaml::<Option<T>>(text).map_err(|e| match e.place {
         Some(at) => format!("line {} column {}: {}", at.line, at.column, e.why),
         None => e.why,
     });
-    // A file of comments is an empty mapping.
+    // Treat a file with only comments as an empty mapping.
     Ok(read?.unwrap_or_default())
 }
 
-/// Reads `prometheus.yml`.
+/// Parses `prometheus.yml`.
 pub fn file(text: &str) -> Result<File, String> {
     read(text)
 }
 
-/// Reads a file that `scrape_config_files` names.
+/// Parses a file listed in `scrape_config_files`.
 pub fn scrape_file(text: &str) -> Result<ScrapeFile, String> {
     read(text)
 }
 
-/// Reads groups of targets, as files and HTTP answers have them; YAML or JSON, which is YAML.
+/// Parses target groups from file or HTTP discovery, in YAML or JSON.
 pub fn targets(text: &str) -> Result<Vec<Static>, String> {
     read(text)
 }
 
-/// A field that is known and not acted on: whether it is there.
+/// Records the presence of a known field that Synod ignores.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Ignored(bool);
 
@@ -45,7 +46,7 @@ impl<'de> Deserialize<'de> for Ignored {
     }
 }
 
-/// A way to authorise that is not built: whether it is there.
+/// Records the presence of an authentication method that Synod does not implement.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Demanded(pub bool);
 
@@ -55,7 +56,7 @@ impl<'de> Deserialize<'de> for Demanded {
     }
 }
 
-/// A field without a value is as if it were not there.
+/// Deserialises a null value as the default.
 fn or_default<'de, D, T>(from: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
@@ -64,7 +65,7 @@ where
     Option::<T>::deserialize(from).map(Option::unwrap_or_default)
 }
 
-/// Names with values; one without a value has an empty one, as in Prometheus.
+/// A string-keyed map in which a null value becomes empty, as in Prometheus.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Map<T>(BTreeMap<String, T>);
 
@@ -114,7 +115,7 @@ impl<'de, T: Deserialize<'de> + Default> Deserialize<'de> for Map<T> {
     }
 }
 
-/// What may hold secrets shows no more than its name.
+/// Implements `Debug` with only the type's name, since the fields may contain secrets.
 macro_rules! printed_by_name {
     ($name:ident) => {
         impl std::fmt::Debug for $name {
@@ -125,13 +126,13 @@ macro_rules! printed_by_name {
     };
 }
 
-/// A mapping of the file.
+/// A section of the configuration file.
 pub trait Section {
-    /// Fields that are there and have no effect.
+    /// Returns the names of the fields that are set but ignored.
     fn ignored(&self) -> Vec<&'static str>;
 }
 
-/// A mapping's fields, and those without effect.
+/// Defines a section. The fields after the semicolon are accepted but ignored.
 macro_rules! section {
     (
         $(#[$doc:meta])* $name:ident {
@@ -158,7 +159,7 @@ macro_rules! section {
     };
 }
 
-/// The same with the fields of an outgoing HTTP client among its own.
+/// Defines a section that also has the HTTP client fields.
 macro_rules! http_section {
     (
         $(#[$doc:meta])* $name:ident {
@@ -195,7 +196,7 @@ macro_rules! http_section {
                 }
             }
 
-            /// How requests are made.
+            /// Returns the section's HTTP client settings.
             pub fn http(&self) -> Http {
                 Http {
                     basic_auth: self.basic_auth.clone(),
@@ -214,7 +215,7 @@ macro_rules! http_section {
     };
 }
 
-/// The HTTP client's fields of any section.
+/// HTTP client settings, shared by several sections.
 #[derive(Clone, PartialEq, Default)]
 pub struct Http {
     pub basic_auth: Option<BasicAuth>,
@@ -226,14 +227,14 @@ pub struct Http {
     pub http_headers: Map<HeaderValues>,
     pub oauth2: Option<OAuth2>,
     pub proxy: Proxy,
-    /// A way to authorise that is demanded and not built: there are no requests without.
+    /// A requested but unimplemented authentication method. If set, no requests are sent.
     pub unbuilt: Option<&'static str>,
 }
 
 printed_by_name!(Http);
 printed_by_name!(Proxy);
 
-/// By way of which proxy requests go.
+/// Proxy settings.
 #[derive(Clone, PartialEq, Default)]
 pub struct Proxy {
     pub proxy_url: String,
@@ -262,7 +263,7 @@ section! {
 }
 
 impl OAuth2 {
-    /// By way of which proxy tokens are got.
+    /// Returns the proxy settings for token requests.
     pub fn proxy(&self) -> Proxy {
         Proxy {
             proxy_url: self.proxy_url.clone(),
@@ -309,13 +310,13 @@ section! {
 }
 
 impl Tls {
-    /// What stands in its files now.
+    /// Returns the current contents of the CA, certificate and key files.
     pub fn contents(&self) -> Vec<Vec<u8>> {
         let files = [&self.ca_file, &self.cert_file, &self.key_file];
         files.into_iter().map(|file| std::fs::read(file).unwrap_or_default()).collect()
     }
 
-    /// Whether what it says stands in files.
+    /// Returns whether the CA, certificate or key comes from a file.
     pub fn reads_files(&self) -> bool {
         [&self.ca_file, &self.cert_file, &self.key_file].iter().any(|file| !file.is_empty())
     }
@@ -331,7 +332,7 @@ section! {
 }
 
 section! {
-    /// The whole file.
+    /// The top level of `prometheus.yml`.
     File {
         global: Global,
         scrape_configs: Vec<Scrape>,
@@ -360,7 +361,7 @@ section! {
 }
 
 section! {
-    /// What other files that `scrape_config_files` names hold.
+    /// The top level of a file listed in `scrape_config_files`.
     ScrapeFile { scrape_configs: Vec<Scrape>, ; }
 }
 
@@ -477,7 +478,7 @@ section! {
 }
 
 section! {
-    /// Synod's own: the instances of services in the cluster's registry.
+    /// Synod-specific discovery of service instances in the cluster's registry.
     SynodSd { services: Vec<String>, refresh_interval: Option<String>, ; }
 }
 
