@@ -1,15 +1,16 @@
-//! A bounded record of the recent past on a node's disk, for the time when the node is gone.
+//! A flight recorder: a bounded on-disk log of a node's recent past, for diagnosis after the node
+//! has died.
 //!
-//! Two files hold it. They get their full size when they are made, so a disk that is full later does
-//! not stop the record. When one is full, the other is written anew from its beginning.
+//! The log is a ring of two files. Both are preallocated, so recording continues if the disk later
+//! fills up. When one file is full, the other is overwritten from its start.
 //!
-//! A record is written plainly, without a sync: it survives the end of the process, and not always
-//! a power cut. So it must never hold what others rely on.
+//! Records are not synced. They survive a process crash but not always a power loss, so they must
+//! never hold data that anything relies on.
 //!
 //! **Invariants**
-//! - Records have consecutive numbers. A file holds them from its beginning; the first that does not
-//!   have the next number, or whose checksum is wrong, is what was there before.
-//! - Reading changes nothing, and works on the files of a node that runs.
+//! - Records have consecutive sequence numbers and fill a file from its start. The first record
+//!   with a wrong number or checksum marks the start of stale data.
+//! - Reading modifies nothing and works on the files of a running node.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -17,38 +18,38 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use synod_base::crc32c_append;
 
-/// The files, below the folder that they are in.
+/// File names within the recording directory.
 const FILES: [&str; 2] = ["0.record", "1.record"];
 const MAGIC: u32 = 0x5359_5231;
-/// Magic, length, number, time, checksum.
+/// Header size: magic, length, sequence number, timestamp and checksum.
 const HEAD: usize = 4 + 4 + 8 + 8 + 4;
-/// Bytes of the longest record.
+/// Maximum compressed size of a record.
 const RECORD_BYTES_MAX: usize = 1 << 20;
 
-/// A record as it was written.
+/// A decoded record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Record {
-    /// When, ms since 1970.
+    /// Timestamp in Unix milliseconds.
     pub at_ms: u64,
-    /// What.
+    /// Payload.
     pub bytes: Vec<u8>,
     number: u64,
-    /// Bytes in the file.
+    /// Size on disk, including the header.
     length: usize,
 }
 
-/// Writes the record.
+/// Appends records to a recording.
 pub struct Recorder {
     files: [File; 2],
-    /// Bytes of each.
+    /// Size of each file.
     size: u64,
-    /// Which of them is written, from where on.
+    /// Index of the active file. `end` is the write offset in it.
     now: usize,
     end: u64,
     next: u64,
 }
 
-/// What stands before a record.
+/// A record header.
 struct Head {
     magic: u32,
     length: usize,
@@ -66,7 +67,7 @@ impl Head {
     }
 }
 
-/// The record at a place, if there is a whole one.
+/// Reads the record at offset `at`, if it is intact.
 fn read_one(file: &File, at: u64) -> io::Result<Option<Record>> {
     let mut bytes = [0; HEAD];
     if at + HEAD as u64 > file.metadata()?.len() {
@@ -90,7 +91,7 @@ fn read_one(file: &File, at: u64) -> io::Result<Option<Record>> {
     Ok(Some(Record { at_ms: head.at_ms, bytes: text, number: head.number, length }))
 }
 
-/// The records of one file, and where they end.
+/// Returns the records of one file and the offset at which they end.
 fn read_file(file: &File) -> io::Result<(Vec<Record>, u64)> {
     let (mut records, mut at) = (Vec::<Record>::new(), 0);
     while let Some(record) = read_one(file, at)? {
@@ -103,7 +104,7 @@ fn read_file(file: &File) -> io::Result<(Vec<Record>, u64)> {
     Ok((records, at))
 }
 
-/// All records in a folder, the oldest first.
+/// Returns all records in a directory, oldest first.
 pub fn read(dir: &Path) -> io::Result<Vec<Record>> {
     let mut all = Vec::new();
     for name in FILES {
@@ -117,13 +118,13 @@ pub fn read(dir: &Path) -> io::Result<Vec<Record>> {
     Ok(all)
 }
 
-/// The newest record that is no younger than that; `None`: all are younger.
+/// Returns the newest record at or before `at_ms`, or `None` if there is none.
 pub fn find(dir: &Path, at_ms: u64) -> io::Result<Option<Record>> {
     let mut found = None;
     for name in FILES {
         let Ok(file) = File::open(dir.join(name)) else { continue };
         let (mut at, mut head, mut before) = (0, [0; HEAD], None);
-        // Only the heads: the file is long.
+        // Scan only the headers, since the file is large.
         while file.read_exact_at(&mut head, at).is_ok() {
             let head = Head::of(&head);
             let follows = before.is_none_or(|before| head.number == before + 1);
@@ -142,7 +143,7 @@ pub fn find(dir: &Path, at_ms: u64) -> io::Result<Option<Record>> {
 }
 
 impl Recorder {
-    /// Goes on with the record in a folder, or begins one of so many bytes.
+    /// Resumes the recording in a directory, or creates one with a total size of `bytes`.
     pub fn open(dir: &Path, bytes: u64) -> io::Result<Recorder> {
         std::fs::create_dir_all(dir)?;
         let size = (bytes / 2).max((HEAD + RECORD_BYTES_MAX) as u64);
@@ -153,7 +154,8 @@ impl Recorder {
             if file.metadata()?.len() != size {
                 file.set_len(0)?;
                 let _claim = synod_disk::claim(dir, synod_disk::Class::Logs, size)?;
-                // Where a file system cannot do that, the disk may fill up first.
+                // Without `fallocate` support the file is sparse, so a full disk can still stop the
+                // recording.
                 let flags = rustix::fs::FallocateFlags::empty();
                 match rustix::fs::fallocate(&file, flags, 0, size) {
                     Ok(()) => {}
@@ -177,7 +179,7 @@ impl Recorder {
         Ok(Recorder { files, size, now, end, next })
     }
 
-    /// Adds a record. The oldest half of all goes when there is no more room.
+    /// Appends a record. When the active file is full, the older half of the records is discarded.
     pub fn write(&mut self, at_ms: u64, bytes: &[u8]) -> io::Result<()> {
         let body = lz4_flex::compress_prepend_size(bytes);
         if body.len() > RECORD_BYTES_MAX {
