@@ -1,23 +1,23 @@
-//! Who is to hold a blob when nodes have come and gone.
+//! Rebalances a blob's holders after nodes join or leave.
 
 use crate::{Place, weight};
 
-/// What is to be done about a blob's holders.
+/// A change to a blob's holders.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step<'a> {
-    /// These are to hold it from now on. The new ones make what was lost from what the others have.
+    /// The new list of holders. New holders rebuild the lost data from the others.
     Hold(Vec<&'a str>),
-    /// One holder, by its place among them, is to give what it has to this node, which then takes its place.
+    /// Moves the data of the holder at this index to this node, which then replaces that holder.
     Move(usize, &'a str),
 }
 
-/// What is to be done next; `None`: nothing.
+/// Returns the next rebalancing step, or `None` if none is needed.
 ///
-/// `held`: the nodes that hold a copy each, or in this order its parts. `copies`: so many copies there
-/// should be; `None`: each node holds another part. `all`: the nodes that there are; whoever is not among
-/// them will not come back.
+/// `held` lists the replica holders, or the shard holders in shard order. `copies` is the target
+/// replica count, or `None` for an erasure-coded blob. `all` lists the existing nodes; any other
+/// node is permanently lost.
 ///
-/// What is lost is replaced first. Then a blob moves to where it would be if it was written now.
+/// Lost holders are replaced first. Then the blob moves to where a new write would place it.
 pub fn arrange<'a>(
     blob: &[u8],
     held: &'a [String],

@@ -1,11 +1,11 @@
-//! Which nodes keep the copies or parts of an object, and what has to be repaired.
+//! Placement and repair decisions for the replicas and erasure shards of objects.
 //!
-//! **Why a crate**: these decisions are the same for a node, a command and a simulation.
+//! **Why a crate**: nodes, commands and simulations share these decisions.
 //!
 //! **Invariants**
-//! - A write is acknowledged only when more than half of its copies are durable, and one more
-//!   than the least that a reader needs: the loss of one node loses nothing that was acknowledged.
-//! - The same blob and the same nodes give the same holders, whoever asks.
+//! - A write is acknowledged only when a majority of its replicas are durable, and one more than a
+//!   reader needs. Losing one node therefore loses no acknowledged write.
+//! - Placement is deterministic: the same blob and nodes always give the same holders.
 //!
 //! **Must not know**: clocks, sockets, the keyspace.
 
@@ -16,28 +16,27 @@ pub use arrange::{Step, arrange};
 pub use stray::{Stray, stray_copy, stray_part};
 use synod_base::hash64;
 
-/// Copies of a blob, where there are so many nodes.
+/// The replication factor, if the cluster has enough nodes.
 const COPIES: usize = 3;
-/// Blobs from this size on are kept in parts, where there are enough nodes. Smaller ones would be many
-/// small files.
+/// The minimum blob size for erasure coding. Smaller blobs would produce many small files.
 const PARTS_FROM: u64 = 1 << 20;
-/// Parts with data that somebody can choose.
+/// The maximum configurable number of data shards.
 const DATA_MAX: usize = 16;
-/// Nodes, and the parts with data and with parity of a large blob there. One node more than there are
-/// parts can take over those of a lost one.
+/// Default erasure codes as (minimum nodes, data shards, parity shards). Each leaves one spare node
+/// to take over from a lost one.
 const PARTS: [(usize, usize, usize); 4] = [(12, 8, 3), (7, 4, 2), (6, 3, 2), (5, 2, 2)];
 
-/// On how many nodes a blob is, and on how many of them it must be durable.
+/// A blob's replication or erasure coding scheme.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Redundancy {
-    /// So many of its parts are needed to read it. 1: each part is a copy.
+    /// The number of shards needed to read the blob. 1 means plain replication.
     pub data: usize,
-    /// So many can be lost.
+    /// The number of shards or replicas that may be lost.
     pub parity: usize,
 }
 
 impl Redundancy {
-    /// Of a blob of this size, if that is known, in a cluster with so many nodes.
+    /// Returns the default scheme for a cluster size and a blob size, if known.
     pub fn of(nodes: usize, size: Option<u64>) -> Redundancy {
         let large = size.is_some_and(|size| size >= PARTS_FROM);
         let parts = PARTS.iter().find(|(least, ..)| large && nodes >= *least);
@@ -46,7 +45,8 @@ impl Redundancy {
         Redundancy { data, parity }
     }
 
-    /// The same, if somebody has chosen how large blobs are kept, and there are enough nodes for it.
+    /// Returns the configured scheme if the blob is large and there are enough nodes, otherwise the
+    /// default.
     pub fn chosen(choice: Option<Redundancy>, nodes: usize, size: Option<u64>) -> Redundancy {
         let large = size.is_some_and(|size| size >= PARTS_FROM);
         choice
@@ -54,12 +54,13 @@ impl Redundancy {
             .unwrap_or_else(|| Redundancy::of(nodes, size))
     }
 
-    /// All parts.
+    /// Returns the total number of shards or replicas.
     pub fn parts(self) -> usize {
         self.data + self.parity
     }
 
-    /// Parts that must be durable before a write is acknowledged.
+    /// Returns the write quorum: the shards or replicas that must be durable before
+    /// acknowledgement.
     pub fn durable(self) -> usize {
         self.data + self.parity.div_ceil(2)
     }
@@ -68,7 +69,7 @@ impl Redundancy {
 impl std::str::FromStr for Redundancy {
     type Err = String;
 
-    /// Reads `DATA+PARITY`.
+    /// Parses `DATA+PARITY`.
     fn from_str(text: &str) -> Result<Redundancy, String> {
         let both = text.split_once('+').and_then(|(data, parity)| {
             Some(Redundancy { data: data.parse().ok()?, parity: parity.parse().ok()? })
@@ -83,17 +84,17 @@ impl std::str::FromStr for Redundancy {
     }
 }
 
-/// A node that can keep copies.
+/// A storage node that is a candidate for placement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Place<'a> {
-    /// Its name.
+    /// The node's name.
     pub node: &'a str,
-    /// Whether it answered when it was last asked.
+    /// Whether the node responded to the last request.
     pub answers: bool,
 }
 
-/// Chooses so many holders of a new blob. Nodes that do not answer are taken only if there are too few
-/// others: their copies are made later.
+/// Chooses `count` holders for a new blob. Unreachable nodes are used only if there are too few
+/// others, and get their data later through repair.
 pub fn holders<'a>(blob: &[u8], places: &[Place<'a>], count: usize) -> Vec<&'a str> {
     let mut places = places.to_vec();
     places.sort_by_key(|p| (!p.answers, std::cmp::Reverse(weight(blob, p.node)), p.node));
@@ -102,46 +103,47 @@ pub fn holders<'a>(blob: &[u8], places: &[Place<'a>], count: usize) -> Vec<&'a s
     places.into_iter().map(|p| p.node).collect()
 }
 
-/// In which order a reader on the node `here` tries the holders of a blob: its own copy first, then
-/// those that answer. Different blobs are read from different nodes.
+/// Returns the order in which node `here` tries a blob's holders: itself first, then reachable
+/// nodes. The order varies by blob to spread the load.
 pub fn reading_order<'a>(blob: &[u8], here: &str, holders: &[Place<'a>]) -> Vec<&'a str> {
     let mut holders = holders.to_vec();
     holders.sort_by_key(|p| (p.node != here, !p.answers, weight(blob, p.node)));
     holders.into_iter().map(|p| p.node).collect()
 }
 
-/// Highest first: a node that joins or leaves moves only the blobs that it gets or had.
+/// Returns the rendezvous hash weight; the highest wins. A node that joins or leaves moves only its
+/// own blobs.
 fn weight(blob: &[u8], node: &str) -> u64 {
     hash64(&[blob, node.as_bytes()])
 }
 
-/// What one holder has of a blob.
+/// The state of one replica or shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CopyState {
-    /// All of it, with right checksums.
+    /// Complete, with valid checksums.
     Whole,
-    /// Nothing.
+    /// The file does not exist.
     Missing,
     /// A file whose checksums or length are wrong.
     Damaged,
-    /// Nobody knows: the node does not answer.
+    /// The node is unreachable.
     Unknown,
 }
 
-/// What follows from the state of all copies.
+/// A blob's overall health.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// All copies are whole.
+    /// All replicas or shards are intact.
     Safe,
-    /// It can be read. So many copies are not known to be whole.
+    /// Readable, but this many replicas or shards are not known to be intact.
     Short(usize),
-    /// No whole copy is known, but a node that does not answer may have one.
+    /// Too few are known to be intact, but unreachable nodes may hold enough.
     Unreadable,
-    /// There is no whole copy.
+    /// Too few are intact to read the blob.
     Lost,
 }
 
-/// Judges a blob by its copies, or parts of which so many are needed to read it.
+/// Computes a blob's health from its replicas or shards, of which a read requires `needed`.
 pub fn judge(copies: &[CopyState], needed: usize) -> Verdict {
     let count = |state| copies.iter().filter(|copy| **copy == state).count();
     let (whole, unknown) = (count(CopyState::Whole), count(CopyState::Unknown));

@@ -1,15 +1,15 @@
-//! The fate of a file on a node that its blob's record does not list as the holder.
+//! Handles stray files: files on a node that the blob's record does not list as a holder.
 //!
-//! Such files remain when a copy has moved, and when disks are restored under other node names.
+//! Such files remain after a replica moves, and when disks are restored under other node names.
 //!
-//! **Invariant**: a file is surplus only if the listed holders have whole data in its place.
+//! **Invariant**: a file is surplus only if the listed holders have the same data intact.
 
 use crate::CopyState;
 
-/// What a node does with a stray file.
+/// The action to take on a stray file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Stray {
-    /// The file is needed. These are the blob's holders from now on, and the node is one of them.
+    /// The file is needed. Contains the blob's new holders, including this node.
     Adopt(Vec<String>),
     /// Other nodes have the same data, so the file may be deleted.
     Surplus,
@@ -17,8 +17,8 @@ pub enum Stray {
     Undecided,
 }
 
-/// Decides on a whole copy at the node `here`. `states` has one entry for each holder, and `wanted` is the
-/// number of copies that the blob should have.
+/// Decides what to do with a stray replica on node `here`. `states` has one entry per holder, and
+/// `wanted` is the target replica count.
 pub fn stray_copy(here: &str, holders: &[String], states: &[CopyState], wanted: usize) -> Stray {
     let mut next = holders.to_vec();
     match states.iter().position(|state| lacks(*state)) {
@@ -30,7 +30,8 @@ pub fn stray_copy(here: &str, holders: &[String], states: &[CopyState], wanted: 
     Stray::Adopt(next)
 }
 
-/// Decides on part number `part` at the node `here`. `state` is that of the part's listed holder.
+/// Decides what to do with stray shard `part` on node `here`. `state` is the state at the shard's
+/// listed holder.
 pub fn stray_part(here: &str, holders: &[String], part: usize, state: CopyState) -> Stray {
     if state == CopyState::Whole {
         return Stray::Surplus;
@@ -39,7 +40,7 @@ pub fn stray_part(here: &str, holders: &[String], part: usize, state: CopyState)
         return Stray::Undecided;
     }
     let mut next = holders.to_vec();
-    // A node holds one part at most, so the former holder takes over this node's other one.
+    // A node holds at most one shard, so the former holder takes over this node's other shard.
     match holders.iter().position(|holder| holder == here) {
         Some(own) => next.swap(own, part),
         None => here.clone_into(&mut next[part]),
