@@ -1,4 +1,4 @@
-//! What is known of an object and of the parts that it was sent in, without its bytes.
+//! GetObjectAttributes: the metadata of an object and its multipart parts.
 
 use crate::error::{Outcome, Refused};
 use crate::history::need_version;
@@ -15,7 +15,7 @@ use synod_http::Body;
 
 const ASKED: &str = "x-amz-object-attributes";
 const NAMES: [&str; 5] = ["ETag", "Checksum", "ObjectParts", "StorageClass", "ObjectSize"];
-/// Parts of an answer.
+/// The maximum number of parts per response.
 const PARTS: usize = 1_000;
 
 /// GetObjectAttributes.

@@ -15,18 +15,18 @@ use synod_net::Rate;
 
 static REFUSALS: Mutex<Rate> = Mutex::new(Rate::new());
 
-/// What the log needs to know of a request after the request itself is consumed.
+/// The request details that the audit log needs after the request is consumed.
 pub struct Attempt {
     method: Method,
     uri: Uri,
     address: Option<IpAddr>,
     authorization: Option<HeaderValue>,
-    /// The access key that the request claims, rightly or not.
+    /// The access key that the request claims, whether valid or not.
     access_key: OnceLock<String>,
 }
 
 impl Attempt {
-    /// Notes a request, and attaches the note to it.
+    /// Captures a request's details and attaches them as an extension.
     pub fn attach(request: &mut Request) -> Arc<Attempt> {
         let attempt = Arc::new(Attempt {
             method: request.method().clone(),
@@ -39,13 +39,13 @@ impl Attempt {
         attempt
     }
 
-    /// Logs a refusal, if it is about who asks.
+    /// Logs the error if it is an authentication or authorization failure.
     pub fn refused(&self, refused: &Refused) {
         self.refused_at(self.uri.path(), refused);
     }
 
     fn refused_at(&self, key: &str, refused: &Refused) {
-        // Registry clients always ask without credentials first.
+        // Registry clients always try without credentials first.
         let is_login = refused.status == StatusCode::UNAUTHORIZED && self.authorization.is_some();
         if refused.status != StatusCode::FORBIDDEN && !is_login {
             return;
@@ -68,7 +68,8 @@ impl Attempt {
         );
     }
 
-    /// Returns `S3/PUT?acl`, say. The rest of the query may hold a signature.
+    /// Returns an operation name such as `S3/PUT?acl`. Omits the rest of the query, which may hold
+    /// a signature.
     fn operation(&self) -> String {
         let query = Query::read(self.uri.query().unwrap_or_default()).unwrap_or_default();
         match query.0.iter().find(|(name, _)| crate::router::is_operation(name)) {
@@ -88,14 +89,14 @@ fn attempt_of(head: &Parts) -> Option<&Arc<Attempt>> {
     head.extensions.get()
 }
 
-/// Notes the access key that a request claims.
+/// Records the access key that a request claims.
 pub fn claims(head: &Parts, access_key: Option<&str>) {
     if let Some((attempt, key)) = attempt_of(head).zip(access_key) {
         attempt.access_key.get_or_init(|| key.to_owned());
     }
 }
 
-/// Logs the refusal of one object in a request that names many.
+/// Logs the denial of one object in a multi-object request.
 pub fn refused_object(call: &Call, key: &str, refused: &Refused) {
     if let Some(attempt) = attempt_of(&call.head) {
         attempt.refused_at(&format!("/{}/{key}", call.bucket), refused);

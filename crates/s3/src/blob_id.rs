@@ -1,15 +1,15 @@
-//! Names of blobs: what is stored and copied as a whole.
+//! IDs of blobs, the units of storage and replication.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::str::FromStr;
 
-/// A time and a random number: nobody has to be asked for one.
+/// A blob ID: a timestamp plus random bytes, so generating one needs no coordination.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlobId(pub [u8; 16]);
 
 impl BlobId {
-    /// A new one, made now (ms since 1970).
+    /// Generates an ID for the time `now` (Unix ms).
     pub fn new(now: u64) -> BlobId {
         let mut id = [0; 16];
         // Six bytes of milliseconds last until the year 10889.
@@ -18,23 +18,23 @@ impl BlobId {
         BlobId(id)
     }
 
-    /// When it was made, ms since 1970.
+    /// Returns the creation time in Unix ms.
     pub fn made(self) -> u64 {
         self.0[..6].iter().fold(0, |time, byte| time << 8 | u64::from(*byte))
     }
 }
 
-/// Bytes that nobody can guess.
+/// Returns cryptographically secure random bytes.
 pub fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    // A system without entropy cannot keep a secret either: to go on would be worse.
+    // Without entropy, secrets would be guessable, so panicking is safer than continuing.
     if let Err(e) = getrandom::fill(&mut bytes) {
         panic!("the system gives no random numbers: {e}");
     }
     bytes
 }
 
-/// In lower case, as signatures are.
+/// Encodes bytes as lowercase hex, as signatures require.
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

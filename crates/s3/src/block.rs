@@ -1,31 +1,31 @@
-//! Memory in which a file's bytes gather, so that the disk can take them from there.
+//! Aligned write buffers for direct I/O.
 //!
-//! **Why**: on their way through the system's cache they would be copied once more, to pages that have to be
-//! found and cleared. That is a quarter of what a large upload costs, and it pushes out what people read.
+//! **Why**: the page cache adds a copy into pages that must be allocated and zeroed. That is a
+//! quarter of the cost of a large upload, and it evicts data that clients read.
 
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Disks want addresses and lengths that are multiples of this.
+/// The address and length alignment that direct I/O requires.
 const ALIGN: usize = 4 << 10;
-/// Bytes of a file's first block: small files have no other.
+/// The size of a file's initial block, which is all that small files need.
 const SMALL: usize = 128 << 10;
-/// Bytes of the others.
+/// The size of a large block.
 pub const LARGE: usize = 2 << 20;
-/// Large blocks of a node. Files beyond so many keep their small ones.
+/// The maximum number of large blocks per node. Further files keep their small blocks.
 pub const LARGE_MAX: usize = 32;
 
-/// See the file's header.
+/// An aligned write buffer.
 pub struct Block {
     memory: Vec<u8>,
-    /// Where the bytes begin, and how many fit.
+    /// The offset of the aligned data in `memory`.
     start: usize,
     room: usize,
     large: Option<OwnedSemaphorePermit>,
 }
 
 impl Block {
-    /// An empty, small one.
+    /// Creates an empty small block.
     pub fn new() -> Block {
         Block::of(SMALL, None)
     }
@@ -37,7 +37,7 @@ impl Block {
         Block { memory, start, room, large }
     }
 
-    /// Takes as much as fits, and gives the rest. It becomes large if one of `large` is free.
+    /// Appends as much as fits and returns the rest. The block grows if `large` has a free permit.
     pub fn take<'d>(&mut self, data: &'d [u8], large: &Arc<Semaphore>) -> &'d [u8] {
         if self.large.is_none()
             && self.bytes().len() + data.len() > self.room

@@ -1,4 +1,4 @@
-//! Buckets: making, finding and removing them.
+//! Creating, listing and deleting buckets.
 
 use crate::access;
 use crate::error::{Outcome, Refused};
@@ -19,15 +19,15 @@ use synod_coord::prefix_range;
 use synod_coord::txn::{is_there, nothing_in, one, written_at};
 use synod_http::Body;
 
-/// Uploads that are looked at together.
+/// Uploads aborted per batch.
 const ABORTED_AT_ONCE: usize = 100;
 
 const CONFIGURATION_MAX: usize = 16 << 10;
 const BUCKETS_MAX: usize = 10_000;
-/// Who owns all buckets, whoever made them.
+/// The owner of all buckets, regardless of who created them.
 pub const OWNER: &str = "synod";
 
-/// S3's rules, so that a bucket can also be a part of a host's name.
+/// Checks S3's naming rules, which make a bucket name valid in a host name.
 fn check_name(name: &str) -> Outcome<()> {
     let edge = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
     let bytes = name.as_bytes();
@@ -80,7 +80,7 @@ pub async fn create(call: &Call, body: Incoming, checked: Checked) -> Outcome<Re
     }
     if !call.hub.keys.commit(change).await? {
         let old = find_bucket(&call.hub, &call.bucket).await?.0;
-        // In its first region Amazon takes that for the same bucket, with the new ACL.
+        // In us-east-1, S3 accepts re-creating a bucket and applies the new ACL.
         if !is_in(&old, "us-east-1") || locks && old.lock.is_none() || !tags.is_empty() {
             let message =
                 format!("The bucket {:?} is there already, and it is yours.", call.bucket);
@@ -111,8 +111,8 @@ pub async fn location(call: &Call) -> Outcome<Response<Body>> {
     Ok(xml_answer(xml))
 }
 
-/// Only an empty bucket goes, decided when that is agreed on. Uploads that were not completed go with it:
-/// most clients do not show them.
+/// Deletes a bucket if it is empty at commit time. Incomplete uploads are aborted, since most
+/// clients do not show them.
 pub async fn delete(call: &Call) -> Outcome<Response<Body>> {
     need_bucket(&call.hub, &call.bucket).await?;
     let (objects, uploads) = (keys::object(&call.bucket, ""), keys::uploads(&call.bucket, ""));
@@ -175,7 +175,7 @@ pub async fn delete(call: &Call) -> Outcome<Response<Body>> {
     Ok(response)
 }
 
-/// Whether a bucket was made for this region; without a name of one, it was for us-east-1.
+/// Returns whether a bucket is in this region. A bucket without a location is in us-east-1.
 fn is_in(bucket: &Bucket, region: &str) -> bool {
     match &*bucket.location {
         "" => matches!(region, "" | "us-east-1"),
@@ -192,12 +192,12 @@ pub async fn list(call: &Call) -> Outcome<Response<Body>> {
     call.hub.keys.barrier().await?;
     let (all, wanted) = (keys::bucket(""), call.query.get("prefix").unwrap_or_default());
     let (mut from, end) = (keys::bucket(wanted), keys::end_of(&keys::bucket(wanted)));
-    // The token is the last name that was told.
+    // The token is the last name returned.
     if let Some(last) = call.query.get("continuation-token").filter(|last| !last.is_empty()) {
         from = from.max(keys::after(&keys::bucket(last)));
     }
     let (mut found, region) = (Vec::new(), call.query.get("bucket-region").unwrap_or_default());
-    // One more tells whether there are more. Those that the user does not see do not count.
+    // Fetch one extra to detect truncation. Buckets hidden from the user do not count.
     while found.len() <= most {
         let page = call.hub.keys.page(from, end.clone(), BUCKETS_MAX).await?;
         let Some(last) = page.last() else { break };

@@ -1,35 +1,34 @@
-//! Memory for frames, which is used again and again: nobody has to clear it, and the processor still
-//! has it in its cache.
+//! A pool of frame buffers. Reuse avoids zeroing and keeps the memory in the CPU cache.
 
 use crate::image::FRAME;
 use bytes::Bytes;
 use std::ops::{Deref, DerefMut};
 use std::sync::{Mutex, PoisonError};
 
-/// Those that wait to be used again take up to 4 MiB.
+/// The maximum number of idle buffers (4 MiB in total).
 const FREE_MAX: usize = 64;
 static FREE: Mutex<Vec<Box<[u8]>>> = Mutex::new(Vec::new());
 
-/// Room for a frame; what it has at first is anything.
+/// A pooled frame buffer with arbitrary initial contents.
 pub struct Buffer {
     memory: Box<[u8]>,
     length: usize,
 }
 
 impl Buffer {
-    /// Of so many bytes, at most [`FRAME`].
+    /// Returns a buffer of `length` bytes, at most [`FRAME`].
     pub fn new(length: usize) -> Buffer {
         let free = FREE.lock().unwrap_or_else(PoisonError::into_inner).pop();
         let memory = free.unwrap_or_else(|| vec![0; FRAME].into());
         Buffer { memory, length: length.min(FRAME) }
     }
 
-    /// Makes it shorter or longer, up to [`FRAME`].
+    /// Sets the length, up to [`FRAME`].
     pub fn resize(&mut self, length: usize) {
         self.length = length.min(FRAME);
     }
 
-    /// Gives it to readers. The last one gives the memory back.
+    /// Converts to shared bytes. Dropping the last reference returns the memory to the pool.
     pub fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
     }

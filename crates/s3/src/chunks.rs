@@ -1,4 +1,4 @@
-//! The encoding `aws-chunked`: chunks with their lengths and signatures, then more headers.
+//! The `aws-chunked` encoding: chunks with lengths and signatures, followed by trailers.
 
 use crate::blob_id::hex;
 use crate::error::{Outcome, Refused};
@@ -7,12 +7,12 @@ use bytes::{Bytes, BytesMut};
 use ring::digest::{self, SHA256};
 use std::collections::VecDeque;
 
-/// A line before a chunk or behind the last one.
+/// The maximum length of a chunk header or trailer line.
 const LINE_MAX: usize = 4 << 10;
 const TRAILERS_MAX: usize = 16;
 const SIGNATURE_OF_TRAILERS: &str = "x-amz-trailer-signature";
 
-/// Names and values of headers.
+/// Trailer names and values.
 pub type Trailers = Vec<(String, String)>;
 
 enum State {
@@ -23,7 +23,7 @@ enum State {
     End,
 }
 
-/// Takes the encoding off a body.
+/// A streaming `aws-chunked` decoder.
 pub struct Chunks {
     chain: Option<Chain>,
     state: State,
@@ -31,7 +31,7 @@ pub struct Chunks {
     hash: digest::Context,
     decoded: VecDeque<Bytes>,
     trailers: Trailers,
-    /// The trailers' signature came: nothing may follow it.
+    /// Whether the trailer signature has arrived. No trailer may follow it.
     closed: bool,
 }
 
@@ -47,7 +47,7 @@ fn mismatch() -> Refused {
 }
 
 impl Chunks {
-    /// `chain`: chunks are signed.
+    /// Creates a decoder, which verifies chunk signatures if `chain` is given.
     pub fn new(chain: Option<Chain>) -> Chunks {
         Chunks {
             chain,
@@ -60,23 +60,23 @@ impl Chunks {
         }
     }
 
-    /// Takes what came.
+    /// Feeds encoded bytes to the decoder.
     pub fn take(&mut self, data: &[u8]) -> Outcome<()> {
         self.buffer.extend_from_slice(data);
         while self.step()? {}
         Ok(())
     }
 
-    /// What was decoded of it.
+    /// Returns the next decoded data.
     pub fn next(&mut self) -> Option<Bytes> {
         self.decoded.pop_front()
     }
 
-    /// The headers behind the body, when all of it came.
+    /// Checks that the body is complete, and returns its trailers.
     pub fn finish(self) -> Outcome<Trailers> {
         match self.state {
             State::End => Ok(self.trailers),
-            // Some clients leave out the last, empty line.
+            // Some clients omit the final empty line.
             State::Trailers if self.buffer.is_empty() && (self.chain.is_none() || self.closed) => {
                 Ok(self.trailers)
             }
@@ -84,7 +84,7 @@ impl Chunks {
         }
     }
 
-    /// Does what can be done with what is there; whether something was.
+    /// Advances the state machine, and returns whether it made progress.
     fn step(&mut self) -> Outcome<bool> {
         match &mut self.state {
             State::Length => {

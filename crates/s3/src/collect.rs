@@ -1,12 +1,12 @@
-//! Garbage collection: the only code that deletes files of objects on its own.
+//! Garbage collection: the only code that deletes object files automatically.
 //!
 //! **Invariant**: a file is deleted only with one of these proofs.
-//! - Its object was deleted or replaced, or its upload was refused. The node that knows this tells all
-//!   others, and leaves a tombstone in the keyspace for each one that does not answer.
+//! - Its object was deleted or overwritten, or its upload was rejected. The node that knows this
+//!   notifies all others, and leaves a tombstone in the keyspace for each unreachable one.
 //! - The holders in its blob's record have just verified every byte of the same data.
 //!
 //! A missing record is no proof, because the keyspace may come from an older snapshot. Such a file
-//! is quarantined: it stays where it is until an operator decides (see [`crate::quarantine`]).
+//! is quarantined: it stays in place until an operator decides (see [`crate::quarantine`]).
 
 use crate::blob_id::BlobId;
 use crate::hub::Hub;
@@ -20,23 +20,24 @@ use std::time::Duration;
 use synod_blob::{Redundancy, Stray, stray_copy, stray_part};
 use synod_coord::txn::{one, written_at};
 
-/// A blob of this age gets no record any more, in ms. Twice the limit of uploads, since clocks differ.
+/// The age in ms after which a blob can no longer get a record. Twice the upload limit, to allow
+/// for clock skew.
 const SETTLED_AFTER: u64 = 2 * UNNAMED_MAX;
-/// A younger stray file may be a copy that is moving to this node.
+/// The grace period for stray files, which may be replicas moving to this node.
 const SURPLUS_AFTER: Duration = Duration::from_secs(3_600);
-/// Trash entries or tombstones that are read at a time.
+/// Trash entries or tombstones per read.
 const PAGE: usize = 500;
-/// Blobs that are removed by one transaction and one request.
+/// Blobs deleted per transaction and request.
 pub const REMOVED_AT_ONCE: usize = 100;
 
-/// What became of a stray file.
+/// The outcome for a stray file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Settled {
     Adopted,
     Removed,
-    /// It stays until a later round.
+    /// Kept until a later round.
     Kept,
-    /// It stays, and a holder should be asked again soon.
+    /// Kept, and to be rechecked soon.
     Undecided,
 }
 
@@ -45,11 +46,12 @@ pub enum Settled {
 pub struct QuarantineTotals {
     pub files: u64,
     pub bytes: u64,
-    /// Files of the registry that are older than this node's state.
+    /// Registry files that are older than this node's state.
     pub restored_images: u64,
 }
 
-/// The prefix of a node's tombstones. They sort after its repair notes, and older nodes discard them.
+/// Returns the prefix of a node's tombstones. They sort after its repair entries, and older nodes
+/// discard them.
 pub fn tombstones(node: &str) -> Vec<u8> {
     [keys::repairs(node), b"x-dead-".to_vec()].concat()
 }
@@ -59,7 +61,7 @@ pub fn unavailable(e: io::Error) -> Fault {
 }
 
 impl Hub {
-    /// Whether no running upload can still write a record for this blob.
+    /// Returns whether no upload in progress can still write a record for this blob.
     pub fn is_settled(&self, blob: BlobId) -> bool {
         blob.made() < self.founded.max(time::now().saturating_sub(SETTLED_AFTER))
     }
@@ -85,7 +87,7 @@ impl Hub {
         Ok(())
     }
 
-    /// Deletes this node's files of dead blobs. A blob that has a record stays nevertheless.
+    /// Deletes the local files of dead blobs, except blobs that still have a record.
     pub async fn remove_dead(&self, blobs: &[BlobId]) -> Result<(), Fault> {
         self.keys.barrier().await?;
         for blob in blobs.iter().copied() {
@@ -97,7 +99,7 @@ impl Hub {
         Ok(())
     }
 
-    /// Deletes the files of blobs that died while this node did not answer.
+    /// Deletes the files of blobs that died while this node was unreachable.
     pub async fn apply_tombstones(&self) -> Result<(), Fault> {
         let prefix = tombstones(&self.name);
         for tombstone in self.keys.page(prefix.clone(), keys::end_of(&prefix), PAGE).await? {
@@ -111,7 +113,7 @@ impl Hub {
     /// Deletes the data of objects that were deleted or replaced before this time.
     pub async fn empty_trash(&self, before: u64) -> Result<(), Fault> {
         let (from, end) = (keys::all_trash(), keys::trash(before, BlobId([0; 16])));
-        // Former holders may still have a file, so all nodes are told.
+        // Notify all nodes, since former holders may still have a file.
         let nodes: Vec<String> = self.peers.nodes().await?.into_iter().map(|node| node.0).collect();
         for entries in self.keys.page(from, end, PAGE).await?.chunks(REMOVED_AT_ONCE) {
             let blobs =
@@ -127,8 +129,8 @@ impl Hub {
         Ok(())
     }
 
-    /// Compares all files of this node with the records: adopts those that are needed, deletes those that
-    /// are surplus, and counts the quarantined ones. Returns whether all of them could be decided.
+    /// Reconciles local files with the records: adopts needed files, deletes surplus ones and
+    /// counts quarantined ones. Returns whether every file was resolved.
     pub async fn survey(&self) -> Result<bool, Fault> {
         self.keys.barrier().await?;
         let (mut totals, mut adopted, mut decided) = (QuarantineTotals::default(), 0_u64, true);
@@ -169,7 +171,8 @@ impl Hub {
         totals.restored_images += u64::from(is_image && blob.made() < self.founded);
     }
 
-    /// Adopts or deletes a file that the blob's record does not list on this node, or lists as another part.
+    /// Adopts or deletes a file that the blob's record does not list on this node, or lists as
+    /// another shard.
     pub async fn settle(&self, blob: BlobId) -> Result<Settled, Fault> {
         let own = self.report(blob, Depth::Header).await.map_err(unavailable)?;
         let Some((record, revision)) = self.blob_record(blob).await? else {
@@ -194,7 +197,7 @@ impl Hub {
             Stray::Adopt(nodes) => {
                 let mut change = Change::default();
                 change.conditions.push(written_at(keys::blob(blob), revision));
-                // After a swap, the other node has a new part to check.
+                // After a swap, the other node has a new shard to check.
                 let swapped = position.map(|position| &nodes[position]);
                 if let Some(node) = swapped.filter(|node| self.keys.is_member(node)) {
                     change.put(keys::repair(node, blob), &());
@@ -204,7 +207,7 @@ impl Hub {
                 Ok(if adopted { Settled::Adopted } else { Settled::Undecided })
             }
             Stray::Surplus => {
-                // The proof holds only for the holders that gave it.
+                // The proof is valid only while the holders are unchanged.
                 self.keys.barrier().await?;
                 if self.blob_record(blob).await?.is_none_or(|(_, now)| now != revision) {
                     return Ok(Settled::Undecided);

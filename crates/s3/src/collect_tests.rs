@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use std::time::SystemTime;
 use synod_coord::prefix_range;
 
-/// A node that has no listener and no background work, on the folder of this name.
+/// Opens a node's store without a listener or background work.
 fn hub(nodes: &Nodes, name: &str) -> Hub {
     let store = Store::open(&nodes.folder(name)).expect("a store");
     Hub::new(name, nodes.keys.clone(), Dialler(None), store).0
@@ -51,8 +51,8 @@ async fn list(nodes: &Nodes) -> Vec<Quarantined> {
     serde_json::from_str::<QuarantinePage>(&body).expect(&body).blobs
 }
 
-/// Starts a cluster on the disks of `old`: its node `names[i]` gets the files of `disks[i]`. The keyspace has
-/// the keys of `old` below `kept`.
+/// Starts a cluster on the disks of `old`: node `names[i]` gets the files of `disks[i]`. The
+/// keyspace has the keys of `old` under the prefixes `kept`.
 async fn restored(old: &Nodes, disks: &[&str], names: &[&str], kept: &[&str]) -> Nodes {
     let mut new = Nodes::named(&[]).await;
     for prefix in kept {
@@ -155,7 +155,7 @@ async fn parts_are_adopted_or_recovered_on_shuffled_and_renamed_disks() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
-    // Three disks have two of the four parts at least.
+    // Any three disks hold at least two of the four shards.
     let new = restored(&old, &disks[..3], &["x", "y", "z"], &[]).await;
     let listed = list(&new).await;
     assert_eq!((&*listed[0].key, listed[0].size), ("large", Some(data.len() as u64)));

@@ -1,4 +1,4 @@
-//! What a request asks of the object that is there.
+//! Conditional requests and byte ranges.
 
 use crate::error::{Outcome, Refused};
 use crate::keyspace::Head;
@@ -6,27 +6,28 @@ use crate::time;
 use crate::xml::Element;
 use http::HeaderMap;
 
-/// The conditions of a request.
+/// A request's preconditions.
 #[derive(Clone, Default, Debug)]
 pub struct Conditions {
     is: Option<String>,
     is_not: Option<String>,
     modified_since: Option<u64>,
     unmodified_since: Option<u64>,
-    /// What is to be deleted has so many bytes.
+    /// The required size of the object to delete.
     size: Option<u64>,
-    /// It was written in this second.
+    /// The required modification time, in Unix seconds.
     written: Option<u64>,
 }
 
 impl Conditions {
-    /// Those in headers that begin so: `x-amz-copy-source-` for the source of a copy.
+    /// Parses the conditional headers with this prefix, such as `x-amz-copy-source-` for a copy
+    /// source.
     pub fn of(headers: &HeaderMap, prefix: &str) -> Conditions {
         let text = |name: &str| {
             let value = headers.get(format!("{prefix}{name}"))?;
             Some(String::from_utf8_lossy(value.as_bytes()).into_owned())
         };
-        // A date that cannot be read is no condition (RFC 9110).
+        // Invalid dates are ignored (RFC 9110).
         let date = |name: &str| time::of_http(&text(name)?);
         Conditions {
             is: text("if-match"),
@@ -38,7 +39,7 @@ impl Conditions {
         }
     }
 
-    /// Those of a delete: they may name the size and the time, too.
+    /// Parses a delete's preconditions, which may also include size and modification time.
     pub fn of_delete(headers: &HeaderMap) -> Outcome<Conditions> {
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         let size = text("x-amz-if-match-size");
@@ -46,7 +47,7 @@ impl Conditions {
         Conditions::of(headers, "").with(size, written)
     }
 
-    /// Those of one object among many that are to be deleted.
+    /// Parses the preconditions of one `DeleteObjects` entry.
     pub fn of_element(object: &Element) -> Outcome<Conditions> {
         let tag = object.get("ETag").filter(|tag| !tag.is_empty()).map(str::to_owned);
         let conditions = Conditions { is: tag, ..Conditions::default() };
@@ -64,17 +65,17 @@ impl Conditions {
         Ok(self)
     }
 
-    /// Whether the outcome of a write tells the object's ETag.
+    /// Returns whether the outcome of a write reveals the object's ETag.
     pub fn compares_etag(&self) -> bool {
         self.is.as_deref().is_some_and(|tag| tag.trim() != "*")
     }
 
-    /// Whether there is one that a write heeds.
+    /// Returns whether any precondition applies to writes.
     pub fn for_writes(&self) -> bool {
         self.is.is_some() || self.is_not.is_some() || self.size.is_some() || self.written.is_some()
     }
 
-    /// Refuses a write over `old`.
+    /// Checks the preconditions of a write against the existing object.
     pub fn check_write(&self, key: &str, old: Option<&Head>) -> Outcome<()> {
         match (&self.is, old) {
             (Some(_), None) => return Err(Refused::no_key(key)),
@@ -99,7 +100,7 @@ impl Conditions {
         }
     }
 
-    /// Refuses a read; `false`: the reader has it already.
+    /// Checks the preconditions of a read. Returns `false` for `304 Not Modified`.
     pub fn check_read(&self, head: &Head) -> Outcome<bool> {
         let modified = head.modified / 1_000;
         match (&self.is, self.unmodified_since) {
@@ -119,7 +120,7 @@ impl Conditions {
     }
 }
 
-/// Whether one of these entity tags is the object's.
+/// Returns whether any entity tag in the list matches the object.
 fn names(tags: &str, head: &Head) -> bool {
     tags.split(',').map(|tag| tag.trim().trim_start_matches("W/")).any(|tag| {
         tag == "*"
@@ -127,8 +128,8 @@ fn names(tags: &str, head: &Head) -> bool {
     })
 }
 
-/// The bytes of a body that a `Range` asks for: from one on and before another. `None`: all, since
-/// there are several ranges or none that can be understood.
+/// Parses a `Range` header into a half-open range. Returns `None`, meaning the whole body, for
+/// multiple or malformed ranges.
 pub fn range(text: &str, size: u64) -> Outcome<Option<(u64, u64)>> {
     let Some((from, to)) = text.strip_prefix("bytes=").and_then(|range| range.split_once('-'))
     else {

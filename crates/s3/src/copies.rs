@@ -1,9 +1,9 @@
-//! Writing a blob to all its holders at once: a copy to each, or a part.
+//! Writes a blob's replicas or erasure shards to all holders in parallel.
 //!
 //! **Invariants**
-//! - A write is done only when as many copies are durable as [`Redundancy`] says.
-//! - What is held of a blob does not depend on its length: the slowest copy sets the pace, and one
-//!   that stands still is given up and made later.
+//! - A write succeeds only when the quorum set by [`Redundancy`] is durable.
+//! - Buffering is independent of blob size: the slowest holder sets the pace, and a stalled holder
+//!   is dropped and repaired later.
 
 use crate::blob_id::BlobId;
 use crate::error::{Outcome, Refused};
@@ -23,13 +23,13 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Frames that wait for one copy's disk or connection.
+/// The maximum number of frames queued per holder.
 const WAITING_MAX: usize = 16;
-/// A copy that takes no frame for so long is given up.
+/// A holder that accepts no frame for this long is dropped.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
-/// For the copies to be durable when all was sent.
+/// The timeout for holders to sync after the last frame is sent.
 const DURABLE_WITHIN: Duration = Duration::from_secs(30);
-/// How long an answer waits for the copies that it does not need. It saves most repairs.
+/// The extra wait for stragglers once the quorum is durable. It avoids most repairs.
 const LATE_AFTER: Duration = Duration::from_millis(50);
 
 /// A blob that is being written.
@@ -39,13 +39,13 @@ pub struct Writer {
     striper: Striper,
     of: Redundancy,
     nodes: Vec<String>,
-    /// The place of each among the nodes, its name, and the way to it.
+    /// The index, name and channel of each active holder.
     open: Vec<(usize, String, mpsc::Sender<Outcome<Bytes>>)>,
     copies: JoinSet<(String, Result<(), String>)>,
     failed: Vec<String>,
 }
 
-/// A blob that is durable and that no object names yet.
+/// A durable blob that no object references yet.
 pub struct Written {
     pub blob: BlobId,
     pub size: u64,
@@ -55,7 +55,7 @@ pub struct Written {
 }
 
 impl Written {
-    /// The records that go with the object that names it.
+    /// Adds the blob's record and repair entries to the transaction that commits the object.
     pub fn record(&self, change: &mut Change) -> Outcome<()> {
         if self.blob.made() + UNNAMED_MAX < time::now() {
             // Its files are about to be quarantined.
@@ -72,13 +72,13 @@ impl Written {
         Ok(())
     }
 
-    /// No object will name it.
+    /// Deletes the blob, which no object will reference.
     pub fn discard(self, hub: &Arc<Hub>) {
         discard(hub, self.blob, self.nodes);
     }
 }
 
-/// Has these nodes delete a blob that this node wrote and will never record.
+/// Tells these nodes to delete a blob that this node wrote and will never record.
 fn discard(hub: &Arc<Hub>, blob: BlobId, nodes: Vec<String>) {
     let hub = hub.clone();
     tokio::spawn(async move {
@@ -89,7 +89,7 @@ fn discard(hub: &Arc<Hub>, blob: BlobId, nodes: Vec<String>) {
 }
 
 impl Writer {
-    /// Chooses the holders and connects to them. `size`: the length of the data, if it is known.
+    /// Chooses the holders and connects to them. `size` is the data length, if known.
     pub async fn begin(
         hub: &Arc<Hub>,
         (bucket, key): (&str, &str),
@@ -106,7 +106,7 @@ impl Writer {
             return Err(Refused::later("No node that keeps objects is known yet."));
         }
         let answering = |node: &&String| places.iter().any(|p| p.node == **node && p.answers);
-        // Who did not answer a moment ago would only hold the others up.
+        // Skip recently unreachable nodes, which would only delay the others.
         let wanted: Vec<String> = match nodes.iter().filter(answering).count() >= needed {
             true => nodes.iter().filter(answering).cloned().collect(),
             false => nodes.clone(),
@@ -138,7 +138,7 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Takes more of the data.
+    /// Appends data.
     pub async fn write(&mut self, mut data: Bytes) -> Outcome<()> {
         while !data.is_empty() {
             let pieces = self.striper.take(&mut data).map_err(Refused::internal)?;
@@ -154,7 +154,7 @@ impl Writer {
             for (part, node, sender) in self.open.iter().filter(|(part, ..)| wanted(*part)) {
                 match timeout(STALLED_AFTER, sender.send(Ok(piece.clone()))).await {
                     Ok(Ok(())) => {}
-                    // Its task says why.
+                    // The holder's task reports the error.
                     Ok(Err(_)) => given_up.push(*part),
                     Err(_) => {
                         self.hub.peers.is_silent(node);
@@ -182,7 +182,7 @@ impl Writer {
         Refused::later(message)
     }
 
-    /// Waits until enough copies are durable.
+    /// Waits until the write quorum is durable.
     pub async fn finish(mut self) -> Outcome<Written> {
         let needed = self.of.durable();
         let none = Striper::new(self.blob, self.of).map_err(Refused::internal)?;
@@ -206,7 +206,7 @@ impl Writer {
             discard(&self.hub, self.blob, durable);
             return Err(self.too_few());
         }
-        // The late ones go on; who has to make a copy finds that it is there.
+        // Let stragglers finish. Repair will find their files already in place.
         self.copies.detach_all();
         let missing = self.nodes.iter().filter(|node| !durable.contains(node)).cloned().collect();
         Ok(Written { blob: self.blob, size, data: self.of.data, nodes: self.nodes, missing })
@@ -217,7 +217,7 @@ fn words(node: &str, done: Result<(), String>) -> Option<String> {
     done.err().map(|why| format!("{node}: {why}"))
 }
 
-/// The copy of this node.
+/// Writes the local replica or shard.
 async fn keep(
     hub: &Hub,
     blob: BlobId,
@@ -233,7 +233,7 @@ async fn keep(
         last = all.last().cloned().unwrap_or(last);
         writing = writing.write(&all).await?;
     }
-    // Without a foot the client has given up.
+    // A missing footer means that the client aborted.
     image::size(blob, &last).map_err(std::io::Error::other)?;
     beside(move || writing.finish()).await
 }

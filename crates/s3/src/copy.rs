@@ -1,4 +1,4 @@
-//! Objects and parts that are copied within the store.
+//! Server-side copies of objects and parts.
 
 use crate::access::{self, Access, Property, Wanted};
 use crate::blob_id::hex;
@@ -22,12 +22,12 @@ use http::{Response, StatusCode};
 use std::sync::Arc;
 use synod_http::Body;
 
-/// What is to be copied.
+/// The source of a copy.
 struct Source {
     head: Head,
-    /// It is the object that the copy is to be.
+    /// Whether the source is also the destination.
     is_target: bool,
-    /// Which version it is; None: its bucket has none.
+    /// The version ID, or `None` in an unversioned bucket.
     version: Option<String>,
 }
 
@@ -38,11 +38,11 @@ pub struct SourceName<'a> {
     pub version: Option<&'a str>,
 }
 
-/// Parses `x-amz-copy-source`. Policies judge the result, whichever way the client has spelled it.
+/// Parses `x-amz-copy-source`. Policies see this normalized result, however the client spelled it.
 pub fn source_name(call: &Call) -> Outcome<SourceName<'_>> {
     let text = call.header("x-amz-copy-source").unwrap_or_default();
     let (path, id) = text.split_once("?versionId=").map_or((text, None), |(p, id)| (p, Some(id)));
-    // Amazon reads a plus as a blank here, though not in paths.
+    // S3 reads `+` as a space here, though not in paths.
     let path = decode(&path.replace('+', " "))?;
     let name = path.strip_prefix('/').unwrap_or(&path).split_once('/');
     let Some((bucket, key)) = name.filter(|(_, key)| !key.is_empty() && id.is_none_or(is_id))
@@ -81,7 +81,7 @@ async fn source(call: &Call, with_tags: bool) -> Outcome<Source> {
     Ok(Source { head, is_target, version })
 }
 
-/// Which version was copied, and which one the copy is.
+/// Sets the version ID headers of the source and the copy.
 fn tell_versions(answer: &mut Response<Body>, source: Option<&str>, done: &Done) {
     tell_version(answer.headers_mut(), done);
     if let Some(version) = source.and_then(|version| version.parse().ok()) {
@@ -89,7 +89,7 @@ fn tell_versions(answer: &mut Response<Body>, source: Option<&str>, done: &Done)
     }
 }
 
-/// Copies the bytes from one on and before another.
+/// Copies bytes `from..to` of the source into a new blob.
 async fn copy(
     call: &Call,
     hub: &Arc<Hub>,
@@ -126,7 +126,7 @@ async fn copy(
     Ok((written, Sums { md5: md5.finish().await?, sums }))
 }
 
-/// Whether the copy is to have something of its own, and not what its source has.
+/// Returns whether the directive header is `REPLACE` rather than `COPY`.
 fn replaces(call: &Call, directive: &str) -> Outcome<bool> {
     match call.header(directive).unwrap_or("COPY") {
         "COPY" => Ok(false),
@@ -173,7 +173,7 @@ pub async fn object(call: &Call) -> Outcome<Response<Body>> {
     };
     head.sums.extend(sums.sums.iter().map(|(kind, sum)| (*kind, sums::encode(sum))));
     if head.sums.is_empty() {
-        // Those of the whole object are those of its copy.
+        // Full-object checksums also hold for the copy.
         head.sums.extend(source.sums.into_iter().filter(|(_, sum)| !sum.contains('-')));
     }
     let conditions = Conditions::of(headers, "");
@@ -190,8 +190,7 @@ pub async fn object(call: &Call) -> Outcome<Response<Body>> {
     Ok(answer)
 }
 
-/// The bytes of a source: a copy has all that were asked for. A reader is content with those that are
-/// there.
+/// Parses a copy's source range. Unlike a read's range, it must lie entirely within the object.
 fn whole_range(text: &str, size: u64) -> Outcome<(u64, u64)> {
     let found = range(text, size)?.ok_or_else(|| {
         let message = format!("x-amz-copy-source-range is {text:?}, not bytes=FIRST-LAST.");

@@ -1,4 +1,4 @@
-//! Which pages in browsers may ask for a bucket's objects (CORS).
+//! Per-bucket CORS configuration and preflight requests.
 
 use crate::error::{Outcome, Refused};
 use crate::hub::Hub;
@@ -19,23 +19,23 @@ const ID_MAX: usize = 255;
 const METHODS: [&str; 5] = ["GET", "PUT", "POST", "DELETE", "HEAD"];
 /// The name of the setting.
 const SETTING: &str = "cors";
-/// An answer to a page of one origin is none to those of others.
+/// The `Vary` value, since a response is specific to its origin.
 const VARIES: &str = "Origin, Access-Control-Request-Headers, Access-Control-Request-Method";
 
-/// What pages of some origins may do. A `*` in an origin or a header stands for anything.
+/// A CORS rule. `*` is a wildcard in origins and headers.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Rule {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     id: Option<String>,
     origins: Vec<String>,
     methods: Vec<String>,
-    /// That a request may have, in lower case.
+    /// The allowed request headers, in lowercase.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     headers: Vec<String>,
-    /// That a page may read of the answer.
+    /// The response headers exposed to the page.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     exposed: Vec<String>,
-    /// How long a browser may remember it, s.
+    /// How long browsers may cache the preflight, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     max_age: Option<u32>,
 }
@@ -112,7 +112,7 @@ impl Rule {
         xml.close();
     }
 
-    /// Whether a page may ask so.
+    /// Returns whether the rule allows this origin, method and headers.
     fn allows(&self, origin: &str, method: &str, headers: &[String]) -> bool {
         let allowed = |header: &String| self.headers.iter().any(|known| fits(known, header));
         self.origins.iter().any(|known| fits(known, origin))
@@ -120,7 +120,7 @@ impl Rule {
             && headers.iter().all(allowed)
     }
 
-    /// Says so to the browser.
+    /// Sets the CORS response headers.
     fn tell(&self, origin: &str, answer: &mut HeaderMap) {
         let mut set = |name, value: &str| {
             if let Ok(value) = HeaderValue::from_str(value) {
@@ -177,7 +177,7 @@ fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
 }
 
-/// Answers a browser that asks whether a page may ask. Nobody signs that.
+/// Handles a preflight request, which is never signed.
 pub async fn preflight(hub: &Hub, head: &Parts) -> Outcome<Response<Body>> {
     let needed = |name: HeaderName| {
         let message = format!("The request has no {name}: it is none of a browser's.");
@@ -188,7 +188,7 @@ pub async fn preflight(hub: &Hub, head: &Parts) -> Outcome<Response<Body>> {
     let headers = asked.split(',').map(|name| name.trim().to_ascii_lowercase());
     let headers: Vec<String> = headers.filter(|name| !name.is_empty()).collect();
     let (bucket, _) = name_of(head.uri.path())?;
-    // Whoever asks is not told whether there is such a bucket.
+    // Do not reveal whether the bucket exists.
     let rules: Vec<Rule> = settings::read(hub, &bucket, SETTING).await?.unwrap_or_default();
     let rule = rules.iter().find(|rule| rule.allows(origin, method, &headers));
     let rule = rule.ok_or_else(|| {
@@ -205,7 +205,7 @@ pub async fn preflight(hub: &Hub, head: &Parts) -> Outcome<Response<Body>> {
     Ok(answer)
 }
 
-/// What a request was before it was answered, if a page of another origin sent it.
+/// The details of a cross-origin request, saved for the response.
 pub struct Asked {
     origin: String,
     method: String,
@@ -221,10 +221,10 @@ impl Asked {
         Some(Asked { origin, method, path: request.uri().path().to_owned() })
     }
 
-    /// Lets the page read the answer, a refusal too.
+    /// Adds CORS headers to a response, including an error response.
     pub async fn tell(&self, hub: &Hub, answer: &mut Response<Body>) {
         let Ok((bucket, _)) = name_of(&self.path) else { return };
-        // Without the rules a page learns nothing, and that is safe.
+        // Fail closed: without rules, the page cannot read the response.
         let rules: Option<Vec<Rule>> = settings::read(hub, &bucket, SETTING).await.ok().flatten();
         let rules = rules.unwrap_or_default();
         if let Some(rule) = rules.iter().find(|rule| rule.allows(&self.origin, &self.method, &[])) {

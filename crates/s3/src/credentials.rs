@@ -9,7 +9,7 @@ use http::{Response, StatusCode};
 use synod_coord::txn::written_at;
 use synod_http::{Body, respond};
 
-/// Refuses a request whose key pair has been replaced since its signature was checked.
+/// Rejects a request whose key pair has been replaced since its signature was checked.
 async fn check_again(call: &Call) -> Outcome<()> {
     let (access, _) = call.hub.signer(sign::signer(&call.head, &call.query).as_deref()).await?;
     sign::check(&call.head, &call.query, &access, time::now() / 1_000).map(drop)
@@ -20,7 +20,7 @@ fn json(value: &impl serde::Serialize) -> Outcome<Response<Body>> {
     Ok(respond(StatusCode::OK, "application/json", text))
 }
 
-/// `GET /?synod-key=USER`: returns a user's pair to a caller who may do everything.
+/// `GET /?synod-key=USER`: returns a user's key pair. Requires root.
 pub async fn of_user(call: &Call) -> Outcome<Response<Body>> {
     call.who.need_root(&call.hub, "ask for another user's pair")?;
     call.hub.keys.barrier().await?;
@@ -31,12 +31,12 @@ pub async fn of_user(call: &Call) -> Outcome<Response<Body>> {
     json(&access)
 }
 
-/// Returns the keys of the cluster's pair and of the secret, each with a new random value.
+/// Returns the keyspace keys of the cluster's key pair and secret, each with a new random value.
 pub fn new_secrets() -> [(&'static str, Vec<u8>); 2] {
     let access_key = format!("SYNOD{}", hex(&random::<8>()).to_uppercase());
     let access = Access { access_key, secret_key: hex(&random::<20>()) };
     let secret = Secret { secret: hex(&random::<32>()) };
-    // Records of strings always become JSON.
+    // Serializing records of strings cannot fail.
     [
         (keys::ACCESS, serde_json::to_vec(&access).unwrap_or_default()),
         (keys::SECRET, serde_json::to_vec(&secret).unwrap_or_default()),

@@ -1,4 +1,4 @@
-//! DeleteObjects: up to 1,000 at once.
+//! DeleteObjects: batch deletion of up to 1,000 objects.
 
 use crate::access::{Access, BYPASS, Wanted};
 use crate::audit;
@@ -20,15 +20,15 @@ use std::collections::BTreeMap;
 use synod_http::Body;
 
 const OBJECTS_MAX: usize = 1_000;
-/// Keys and their escapes.
+/// The request size limit, which allows for XML-escaped keys.
 const REQUEST_MAX: usize = 8 << 20;
-/// Objects that are deleted by one transaction.
+/// Objects deleted per transaction.
 const AT_ONCE: usize = 50;
 
-/// An object that is to go, and the version if one is named.
+/// An object key and an optional version ID.
 type Named<'a> = (&'a str, Option<&'a str>);
 
-/// One of a request, with what must be so.
+/// One entry of the request with its preconditions.
 struct Asked<'a>(Named<'a>, Conditions);
 
 fn asked(object: &Element) -> Option<Outcome<Asked<'_>>> {
@@ -36,7 +36,7 @@ fn asked(object: &Element) -> Option<Outcome<Asked<'_>>> {
     Some(Conditions::of_element(object).map(|conditions| Asked(name, conditions)))
 }
 
-/// `passes`: what is kept in governance mode goes, too.
+/// Returns the write for an entry. `passes` bypasses governance retention.
 fn write<'a>((_, version): &Named<'a>, passes: bool) -> Write<'a> {
     version.map_or(Write::Delete, |version| Write::Remove { version, passes })
 }
@@ -96,7 +96,7 @@ pub async fn objects(call: &Call, body: Incoming, checked: Checked) -> Outcome<R
     Ok(xml_answer(xml))
 }
 
-/// Refuses an object that the caller may not delete.
+/// Authorizes the deletion of one object.
 async fn permit(
     call: &Call,
     access: &Access,
@@ -114,8 +114,8 @@ async fn permit(
     access.need(call, Wanted { action, key, version }).await
 }
 
-/// Which objects go with one transaction each. It knows a key once, so versions of the same key are in
-/// different ones, in their order.
+/// Groups entries into transactions. A transaction can write each key once, so versions of one key
+/// go into successive groups, in order.
 fn groups(names: &[Named<'_>]) -> Vec<Vec<usize>> {
     let (mut seen, mut rounds) = (BTreeMap::new(), Vec::<Vec<usize>>::new());
     for (at, (key, _)) in names.iter().enumerate() {
@@ -129,7 +129,8 @@ fn groups(names: &[Named<'_>]) -> Vec<Vec<usize>> {
     rounds.iter().flat_map(|round| round.chunks(AT_ONCE)).map(<[usize]>::to_vec).collect()
 }
 
-/// All of them in one transaction. `None`: somebody has written one meanwhile, or one must not go.
+/// Deletes all entries in one transaction. Returns `None` on a conflict or if any entry is
+/// rejected.
 async fn delete_together(
     (hub, bucket): (&Hub, &str),
     all_asked: &[&Asked<'_>],

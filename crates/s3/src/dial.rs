@@ -1,4 +1,4 @@
-//! Connections to the other nodes, by TLS where their addresses say so.
+//! Connections to other nodes, with TLS for `https` addresses.
 
 use http::Uri;
 use hyper::rt::{Read, ReadBufCursor, Write};
@@ -15,7 +15,7 @@ use tower_service::Service;
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(1);
 
-/// Opens them.
+/// The connector for other nodes.
 #[derive(Clone)]
 pub struct Dialler(pub Option<Arc<Tls>>);
 
@@ -54,7 +54,7 @@ impl Service<Uri> for Dialler {
     }
 }
 
-/// One of them.
+/// A connection to another node.
 pub struct Dialled(TokioIo<Stream>);
 
 impl Connection for Dialled {

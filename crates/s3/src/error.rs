@@ -1,4 +1,4 @@
-//! Refusals, as S3's clients understand them.
+//! S3 error responses.
 
 use crate::keyspace::Fault;
 use crate::xml::Xml;
@@ -6,20 +6,20 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
 use synod_http::{BadCredentials, Body};
 
-/// Why a request was refused: an HTTP status, one of S3's codes, and words for people.
+/// An S3 error: an HTTP status, an error code and a message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Refused {
-    /// The answer's status.
+    /// The HTTP status.
     pub status: StatusCode,
-    /// What programs go by.
+    /// The machine-readable error code.
     pub code: &'static str,
-    /// What was wrong, where, and what to do.
+    /// A description of the problem and its remedy.
     pub message: String,
-    /// Headers that clients look for beside it.
+    /// Extra response headers that clients expect.
     pub headers: Vec<(&'static str, String)>,
 }
 
-/// What an operation gives.
+/// The result of an S3 operation.
 pub type Outcome<T> = Result<T, Refused>;
 
 impl Refused {
@@ -27,7 +27,7 @@ impl Refused {
         Refused { status, code, message: message.into(), headers: Vec::new() }
     }
 
-    /// The same with a header.
+    /// Adds a response header.
     pub fn with(mut self, name: &'static str, value: impl Into<String>) -> Refused {
         self.headers.push((name, value.into()));
         self
@@ -70,7 +70,7 @@ impl Refused {
         Refused::new(StatusCode::PRECONDITION_FAILED, "PreconditionFailed", message)
     }
 
-    /// Clients try again after this.
+    /// Returns a 503 error, which clients retry.
     pub fn later(message: impl Into<String>) -> Refused {
         Refused::new(StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailable", message)
     }
@@ -79,7 +79,7 @@ impl Refused {
         Refused::new(StatusCode::INTERNAL_SERVER_ERROR, "InternalError", message)
     }
 
-    /// The answer. HEAD requests and "not modified" have no body.
+    /// Builds the HTTP response. `HEAD` and 304 responses have no body.
     pub fn response(self, resource: &str, request_id: &str, with_body: bool) -> Response<Body> {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = self.status;

@@ -1,8 +1,8 @@
-//! Removes what the rules of buckets say: one of the nodes does it.
+//! Enforces bucket lifecycle rules. Runs on one node at a time.
 //!
 //! **Invariants**
-//! - A turn looks at a limited number of objects, whatever there is: clients hardly notice it.
-//! - What somebody has written, or locked, since it was looked at stays.
+//! - Each batch examines a bounded number of objects, so clients hardly notice the load.
+//! - An object that was written or locked since it was examined is kept.
 
 use crate::conditions::Conditions;
 use crate::error::Outcome;
@@ -18,15 +18,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_coord::txn::{between, is_there, nothing_in, written_at};
 
-/// What a turn looks at: versions, uploads or buckets.
+/// Versions, uploads or buckets examined per batch.
 const TURN: usize = 1_000;
 const TURN_EVERY: Duration = Duration::from_millis(200);
-/// How often everything is looked at. Rules count in days.
+/// The interval between full scans. Rules have a granularity of days.
 const ROUND_EVERY: Duration = Duration::from_secs(3_600);
-/// The same if a round could not go on.
+/// The retry delay after a failed scan.
 const ROUND_AGAIN: Duration = Duration::from_secs(15);
 
-/// Does it until it is dropped: by then another node leads, which begins anew.
+/// Runs lifecycle scans until dropped. The next leader starts over.
 pub async fn run(hub: Arc<Hub>) {
     let (mut round, mut next) = (Round::default(), Instant::now() + ROUND_AGAIN);
     loop {
@@ -47,24 +47,25 @@ pub async fn run(hub: Arc<Hub>) {
     }
 }
 
-/// All buckets, one after another.
+/// The state of one scan over all buckets.
 #[derive(Default)]
 struct Round {
-    /// Where the buckets begin that are still to come.
+    /// The key from which to resume listing buckets.
     from: Vec<u8>,
     bucket: Option<Work>,
     removed: u64,
 }
 
-/// What is left to do in a bucket.
+/// The scan state within one bucket.
 struct Work {
     bucket: String,
     rules: Vec<Rule>,
-    /// `None`: all versions were looked at.
+    /// The version cursor, or `None` once all versions are done.
     versions: Option<Walk>,
-    /// Where the uploads begin that are still to come.
+    /// The key from which to resume listing uploads.
     uploads: Vec<u8>,
-    /// How many old versions of the last key came, and when the last version of it was written.
+    /// The number of noncurrent versions seen for the current key. `written` is the previous
+    /// entry's modification time.
     old: u32,
     written: u64,
 }
@@ -76,7 +77,7 @@ impl Work {
         Work { bucket, rules, versions: Some(versions), uploads, old: 0, written: 0 }
     }
 
-    /// What a version comes to, if it has to go.
+    /// Returns the write that expires a version, if it is due.
     fn judge<'a>(&mut self, entry: &'a Entry, now: u64) -> Option<Write<'a>> {
         let (key, head, replaced) = (&entry.key, &entry.head, self.written);
         self.written = head.modified;
@@ -96,7 +97,7 @@ impl Work {
     }
 }
 
-/// What all keys begin with that any rule is about.
+/// Returns the longest common prefix of all rules.
 fn common_prefix(rules: &[Rule]) -> &str {
     let mut all = rules.iter().map(Rule::prefix);
     let first = all.next().unwrap_or_default();
@@ -107,7 +108,7 @@ fn common_prefix(rules: &[Rule]) -> &str {
 }
 
 impl Round {
-    /// Goes on for a while. Whether there is more to do.
+    /// Processes one batch, and returns whether more work remains.
     async fn turn(&mut self, hub: &Hub, now: u64) -> Outcome<bool> {
         let Some(mut work) = self.bucket.take() else { return self.next_bucket(hub).await };
         if let Some(walk) = &mut work.versions {
@@ -140,7 +141,7 @@ impl Round {
         Ok(true)
     }
 
-    /// Finds a bucket with rules among the next ones.
+    /// Searches the next batch of buckets for one with enabled rules.
     async fn next_bucket(&mut self, hub: &Hub) -> Outcome<bool> {
         let all = keys::bucket("");
         let from = all.clone().max(std::mem::take(&mut self.from));
@@ -159,17 +160,18 @@ impl Round {
     }
 }
 
-/// Removes a version, if it is still what it was.
+/// Expires a version unless it has changed.
 async fn remove(hub: &Hub, bucket: &str, entry: &Entry, write: Write<'_>) -> Outcome<bool> {
     let mut change = Change::default();
     change.conditions.push(written_at(entry.record.clone(), entry.revision));
     if entry.newest && entry.head.marker {
-        // It stays as long as it hides something.
+        // Keep a delete marker while older versions exist.
         let end = keys::end_of(&keys::version(bucket, &entry.key, ""));
         change.conditions.push(nothing_in(between(keys::after(&entry.record), end)));
     }
     if !entry.newest {
-        // A delete marker that is the newest now, since others were removed, hides what is older.
+        // A delete marker that has since become the latest version must stay, because it hides
+        // older ones.
         let newest = find_version(hub, bucket, &entry.key, None).await?;
         let Some(newest) = newest.filter(|newest| newest.key != entry.record) else {
             return Ok(false);
@@ -179,7 +181,7 @@ async fn remove(hub: &Hub, bucket: &str, entry: &Entry, write: Write<'_>) -> Out
     let (name, none) = ((bucket, &*entry.key), Conditions::default());
     match prepare(hub, name, write, &none, &mut change).await {
         Ok(_) => Ok(!change.is_empty() && hub.keys.commit(change).await?),
-        // It is locked, or the bucket has gone.
+        // The version is locked, or the bucket was deleted.
         Err(refused) if refused.status.is_client_error() => Ok(false),
         Err(refused) => Err(refused),
     }

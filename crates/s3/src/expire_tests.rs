@@ -1,4 +1,4 @@
-//! What rules name goes when its time has come, and nothing else.
+//! Lifecycle rules expire exactly the matching objects that are due.
 
 use super::*;
 use crate::dial::Dialler;
@@ -13,7 +13,7 @@ async fn rules(nodes: &Nodes, rules: &[&str]) {
     nodes.all_tell(&[("PUT", "/b?lifecycle=", &all, 200, "")]).await;
 }
 
-/// Does all that is due after so many days; how much went.
+/// Runs a lifecycle scan `days` in the future, and returns the number of removals.
 async fn after(nodes: &Nodes, days: u64) -> u64 {
     let dir = tempfile::tempdir().expect("a folder");
     let store = Store::open(dir.path()).expect("a store");
@@ -65,7 +65,7 @@ async fn objects_and_uploads_go_after_their_days() {
     assert_eq!(after(&nodes, 10).await, 1);
     assert_eq!(after(&nodes, 200 * 366).await, 1);
     assert_eq!(versions(&nodes).await, ["other"]);
-    // The data of what went are in the trash like those of other deletes.
+    // Expired data goes to the trash, as with other deletes.
     assert_eq!(nodes.count(&keys::all_trash()), 4);
 }
 
@@ -96,15 +96,15 @@ async fn old_versions_go_and_locked_ones_stay() {
     assert_eq!(versions(&nodes).await, ["x", "x", "y", "y"]);
     nodes.all_tell(&[("GET", "/b/x", "", 200, "4")]).await;
 
-    // An object's end is a delete marker, which goes when there is nothing else.
+    // Expiration adds a delete marker, which is removed once no other version remains.
     let days = "<Filter/><Expiration><Days>1</Days></Expiration>";
     let old = "<Filter/><NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays>\
         </NoncurrentVersionExpiration>";
     rules(&nodes, &[days, old]).await;
-    // The old version of x goes, and both objects are deleted.
+    // The old version of x is removed, and both objects get delete markers.
     assert_eq!(after(&nodes, 3).await, 3);
     nodes.all_tell(&[("GET", "/b/x", "", 404, "NoSuchKey"), ("GET", "/b/y", "", 404, "")]).await;
-    // Then what the markers have replaced, and at last the marker that hides nothing.
+    // Next the versions behind the markers expire, and finally the lone marker.
     assert_eq!(after(&nodes, 3).await, 2);
     assert_eq!(after(&nodes, 3).await, 1);
     assert_eq!(after(&nodes, 3).await, 0);

@@ -1,4 +1,4 @@
-//! Where the copies of an object are, and whether they are whole.
+//! Reports the location and health of an object's replicas and shards.
 
 use crate::access::{self, Right};
 use crate::error::{Outcome, Refused};
@@ -13,25 +13,25 @@ use serde::{Deserialize, Serialize};
 use synod_blob::{CopyState, Verdict, judge};
 use synod_http::Body;
 
-/// Pieces that are looked at: each is read by all its holders.
+/// The maximum number of pieces checked, since every holder reads each in full.
 const PIECES_MAX: usize = 100;
 
-/// What is known of an object.
+/// A diagnostic report on an object.
 #[derive(Serialize, Deserialize, Debug)]
 pub struct Explained {
-    /// Bytes.
+    /// The size in bytes.
     pub size: u64,
-    /// Without quotes.
+    /// The ETag, without quotes.
     pub etag: String,
-    /// As in `1994-11-06T08:49:37.000Z`.
+    /// The modification time, as in `1994-11-06T08:49:37.000Z`.
     pub modified: String,
-    /// Of the keyspace, when it was written.
+    /// The keyspace revision of the last write.
     pub revision: i64,
-    /// How many pieces it has; not all of them may be listed.
+    /// The total number of pieces, which may exceed those listed.
     pub count: usize,
-    /// In order.
+    /// The pieces, in order.
     pub pieces: Vec<Piece>,
-    /// What somebody may do with it, and which rule says so.
+    /// A user's permissions on the object, with the deciding rules.
     #[serde(default)]
     pub rights: Vec<Right>,
 }
@@ -39,28 +39,28 @@ pub struct Explained {
 /// One piece of an object's bytes.
 #[derive(Serialize, Deserialize, Debug)]
 pub struct Piece {
-    /// The id by which its files are named.
+    /// The blob ID, which is also the file name.
     pub blob: String,
-    /// Bytes.
+    /// The size in bytes.
     pub size: u64,
-    /// What follows from the copies, in words.
+    /// A human-readable health summary.
     pub verdict: String,
-    /// One for each node that is to have it.
+    /// One entry per assigned holder.
     pub copies: Vec<Held>,
 }
 
-/// One copy of a piece.
+/// One replica or shard of a piece.
 #[derive(Serialize, Deserialize, Debug)]
 pub struct Held {
-    /// Who has it.
+    /// The holder's name.
     pub node: String,
-    /// whole, missing, damaged or unknown
+    /// `whole`, `missing`, `damaged` or `unknown`.
     pub state: String,
-    /// Why.
+    /// The reason for the state.
     pub why: String,
 }
 
-/// Has all holders read their copies.
+/// Has all holders verify the object's files, and returns the report.
 pub async fn object(call: &Call) -> Outcome<Response<Body>> {
     need_bucket(&call.hub, &call.bucket).await?;
     let found = need_version(&call.hub, &call.bucket, &call.key, call.version()).await?;
@@ -106,7 +106,7 @@ pub async fn object(call: &Call) -> Outcome<Response<Body>> {
     Ok(response)
 }
 
-/// What another node says of its copy.
+/// Parses a peer's response to a check request.
 fn read(words: &str) -> (CopyState, String) {
     let (state, why) = words.split_once(' ').unwrap_or((words, ""));
     let known = [CopyState::Whole, CopyState::Missing, CopyState::Damaged];

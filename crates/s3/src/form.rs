@@ -1,6 +1,6 @@
-//! Forms that browsers send: fields, and then a file that becomes an object.
+//! Browser uploads (PostObject): a multipart form with fields followed by a file.
 //!
-//! **Invariant**: what is held of a file does not depend on its length.
+//! **Invariant**: buffering is independent of the file's size.
 
 use crate::access;
 use crate::error::{Outcome, Refused};
@@ -27,11 +27,11 @@ use synod_http::{Body, PIECE_WITHIN};
 
 /// S3's limit on all fields before the file.
 const FIELDS_MAX: usize = 20 << 10;
-/// What may follow the file.
+/// The maximum number of bytes after the file.
 const REST_MAX: usize = 64 << 10;
 const FILENAME: &str = "${filename}";
 
-/// Whether a request is a form for a bucket.
+/// Returns whether a request is a form upload to a bucket.
 pub fn is_form(head: &Parts) -> bool {
     let kind = head.headers.get(CONTENT_TYPE).map(|kind| kind.as_bytes().to_ascii_lowercase());
     let bucket_alone =
@@ -46,7 +46,7 @@ fn malformed(why: &str) -> Refused {
     Refused::bad("MalformedPOSTRequest", format!("The body is no form with a file: {why}."))
 }
 
-/// A parameter of a header, without quotes.
+/// Returns a header parameter's unquoted value.
 fn parameter(header: &str, name: &str) -> Option<String> {
     let (_, mut rest) = header.split_once(';')?;
     loop {
@@ -62,20 +62,20 @@ fn parameter(header: &str, name: &str) -> Option<String> {
     }
 }
 
-/// What stands before the file.
+/// The form fields that precede the file.
 #[derive(Debug, Default)]
 struct Fields {
-    /// By name, in lower case.
+    /// The values by lowercase name.
     all: BTreeMap<String, String>,
-    /// As the browser names the file.
+    /// The file name that the browser sent.
     filename: String,
 }
 
-/// Reads the fields; `None`: they have not all come. Also how many bytes stand before the file's.
+/// Parses the fields and returns them with the file's offset, or `None` if more input is needed.
 fn fields(form: &[u8], mark: &[u8]) -> Outcome<Option<(Fields, usize)>> {
-    // Each part begins behind the mark and the end of its line.
+    // Each part starts after the boundary line.
     let (mark, blank) = (Finder::new(mark), Finder::new(b"\r\n\r\n"));
-    // The first mark has no line before it.
+    // The first boundary has no leading CRLF.
     let first = &mark.needle()[2..];
     let mut at = match form.len() < first.len() {
         true => return Ok(None),
@@ -111,7 +111,7 @@ fn fields(form: &[u8], mark: &[u8]) -> Outcome<Option<(Fields, usize)>> {
     }
 }
 
-/// The file in a form: all up to the next mark.
+/// A streaming decoder of a form's file, which ends at the next boundary.
 pub struct File {
     mark: Finder<'static>,
     buffer: BytesMut,
@@ -127,7 +127,7 @@ impl File {
         File { mark, buffer, decoded, ended: false, rest: 0 }
     }
 
-    /// Takes what came.
+    /// Feeds bytes to the decoder.
     pub fn take(&mut self, data: &[u8]) -> Outcome<()> {
         if self.ended {
             self.rest += data.len();
@@ -137,7 +137,7 @@ impl File {
             };
         }
         self.buffer.extend_from_slice(data);
-        // The end may be the beginning of the mark.
+        // Hold back a tail that may be the start of the boundary.
         let sure = self.buffer.len().saturating_sub(self.mark.needle().len() - 1);
         let found = self.mark.find(&self.buffer);
         self.ended = found.is_some();
@@ -151,18 +151,18 @@ impl File {
         Ok(())
     }
 
-    /// What is known to be the file's of it.
+    /// Returns the next decoded file data.
     pub fn next(&mut self) -> Option<Bytes> {
         self.decoded.pop_front()
     }
 
-    /// All of it must have come.
+    /// Checks that the file is complete.
     pub fn finish(&self) -> Outcome<()> {
         if self.ended { Ok(()) } else { Err(malformed("it ends within the file")) }
     }
 }
 
-/// Reads as much of a form as stands before its file; gives what came of this, too.
+/// Reads the fields, and returns them with any file bytes already received.
 async fn begin(body: &mut Incoming, mark: &[u8]) -> Outcome<(Fields, Bytes)> {
     let mut buffer = BytesMut::new();
     loop {
@@ -185,7 +185,7 @@ async fn begin(body: &mut Incoming, mark: &[u8]) -> Outcome<(Fields, Bytes)> {
     }
 }
 
-/// Fields that are headers of other requests for an object.
+/// Converts form fields into the equivalent PutObject headers.
 fn headers(fields: &BTreeMap<String, String>) -> Outcome<HeaderMap> {
     let mut headers = HeaderMap::new();
     for (name, value) in fields {
@@ -206,14 +206,14 @@ fn headers(fields: &BTreeMap<String, String>) -> Outcome<HeaderMap> {
     Ok(headers)
 }
 
-/// Who has signed the form, if it may be sent so, and the file's least and greatest length.
+/// Checks the form's signature and policy. Returns the signer and the allowed range of file sizes.
 async fn admit(hub: &Hub, bucket: &str, fields: &mut Fields) -> Outcome<(Who, (u64, u64))> {
     let name = std::mem::take(&mut fields.filename);
     let signed = ["policy", "signature", "x-amz-signature"];
     for (_, value) in fields.all.iter_mut().filter(|(field, _)| !signed.contains(&field.as_str())) {
         *value = value.replace(FILENAME, &name);
     }
-    // Without a policy nobody has signed what it may do.
+    // A form without a policy is anonymous.
     let Some(policy) = fields.all.get("policy") else { return Ok((Who::Anybody, (0, PUT_MAX))) };
     let (access, who) = hub.signer(sign::signer_of_form(&fields.all).as_deref()).await?;
     sign::check_form(&fields.all, policy, &access)?;
@@ -258,7 +258,7 @@ pub async fn post(hub: Arc<Hub>, mut head: Parts, mut body: Incoming) -> Outcome
             return Err(refused);
         }
     };
-    // Policies have conditions on the last two.
+    // Bucket policies can have conditions on `Referer` and `User-Agent`.
     let sent = std::mem::replace(&mut head.headers, headers.clone());
     for name in [HOST, REFERER, USER_AGENT] {
         head.headers.extend(sent.get(&name).cloned().map(|value| (name, value)));
@@ -284,7 +284,7 @@ pub async fn post(hub: Arc<Hub>, mut head: Parts, mut body: Incoming) -> Outcome
     Ok(answer)
 }
 
-/// What the form wants the browser to hear.
+/// Builds the success response or redirect that the form requests.
 fn answer(
     call: &Call,
     fields: &BTreeMap<String, String>,

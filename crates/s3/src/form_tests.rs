@@ -1,4 +1,4 @@
-//! Forms as browsers send them, cut in all places.
+//! Browser form uploads, split at every position.
 
 use super::*;
 use crate::test_nodes::{Nodes, inner};
@@ -64,7 +64,7 @@ fn policy(conditions: &str) -> String {
     BASE64_STANDARD.encode(all)
 }
 
-/// The fields of a form that is signed with version 4.
+/// Returns the fields of a form signed with version 4.
 fn signed(nodes: &Nodes, conditions: &str) -> Vec<(&'static str, String)> {
     let date = time::compact(time::now() / 1_000);
     let scope = format!("{}/us-east-1/s3/aws4_request", &date[..8]);
@@ -149,7 +149,7 @@ async fn old_signatures_redirects_and_large_files_work() {
     assert!(place.starts_with("http://page/done?x=1&bucket=b&key=a%20b&etag=%22"), "{place}");
     let (_, _, words) = nodes.told("GET", "/b/a%20b", &[], "").await;
     assert!(words == large, "{} bytes", words.len());
-    // An empty file is one, too.
+    // An empty file is valid.
     assert_eq!(post(&nodes, &signed, &[("key", "empty")], Some("")).await.0, 204);
     nodes.all_tell(&[("GET", "/b/empty", "", 200, "")]).await;
 }

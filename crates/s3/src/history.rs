@@ -1,10 +1,11 @@
-//! Versions of an object: where they are kept, and how one follows another.
+//! Object versioning: storage and ordering of versions.
 //!
 //! **Invariants**
-//! - The newest version is where objects are, unless it is a delete marker: then no object is there.
-//!   So listings of objects, and whoever reads one, meet no markers.
-//! - A version comes before the one that it follows, whatever the clocks of the nodes say.
-//! - Each change depends on what it was decided by: two that are made at once cannot mix.
+//! - The latest version is stored under `object/`, unless it is a delete marker, in which case that
+//!   key is absent. Object listings and reads therefore never see markers.
+//! - A new version sorts before its predecessor, regardless of clock skew.
+//! - Each transaction is conditional on the state it was computed from, so concurrent changes
+//!   cannot interleave.
 
 use crate::blob_id::{hex, random};
 use crate::conditions::Conditions;
@@ -20,23 +21,24 @@ use http::{Response, StatusCode};
 use synod_coord::txn::{between, is_there, nothing_in, one, written_at};
 use synod_http::Body;
 
-/// What clients call a version that was written while the bucket did not keep them.
+/// The ID of a version written while versioning was not enabled.
 pub const NULL: &str = "null";
-/// Places count backwards from here, ms: so the newest comes first.
+/// Version positions count down from this value in ms, so that the newest sorts first.
 const LAST: u64 = (1 << 48) - 1;
 const TIME_DIGITS: usize = 12;
-/// Behind the time there is a random number: an id that was removed never comes back.
+/// The length of the random suffix, which keeps deleted version IDs from being reused.
 const RANDOM_BYTES: usize = 10;
-/// How often a version is looked for, or altered, that somebody else writes meanwhile.
+/// The retry limit for reading or updating a version under concurrent writes.
 const TRIES_MAX: usize = 20;
 
 impl Head {
-    /// As clients name this version.
+    /// Returns the version ID.
     pub fn version(&self) -> &str {
         if self.null || self.place.is_empty() { NULL } else { &self.place }
     }
 
-    /// Where it is among the versions of its key. One from before there were any is as old as it says.
+    /// Returns the sort position among the key's versions. A version that predates versioning sorts
+    /// by modification time.
     pub fn place(&self) -> String {
         match self.place.is_empty() {
             true => place(LAST.saturating_sub(self.modified), [0; RANDOM_BYTES]),
@@ -49,7 +51,7 @@ fn place(time: u64, random: [u8; RANDOM_BYTES]) -> String {
     format!("{time:0TIME_DIGITS$x}{}", hex(&random))
 }
 
-/// A new one, before `newest`.
+/// Generates a position that sorts before `newest`.
 fn place_before(newest: Option<&Head>, now: u64) -> String {
     let newest = newest.map(Head::place);
     let newest = newest.and_then(|p| u64::from_str_radix(p.get(..TIME_DIGITS)?, 16).ok());
@@ -57,13 +59,13 @@ fn place_before(newest: Option<&Head>, now: u64) -> String {
     place(LAST.saturating_sub(now).min(before), random())
 }
 
-/// Whether a version could have this id.
+/// Returns whether `text` is a well-formed version ID.
 pub fn is_id(text: &str) -> bool {
     let digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
     text == NULL || text.len() == TIME_DIGITS + 2 * RANDOM_BYTES && text.bytes().all(digit)
 }
 
-/// A version, with the key that it is kept at.
+/// A version with its keyspace key and revision.
 #[derive(Clone, Debug)]
 pub struct Found {
     pub head: Head,
@@ -75,7 +77,7 @@ fn found(pair: &Pair) -> Result<Found, Fault> {
     Ok(Found { head: keys::decode(pair)?, key: pair.key.to_vec(), revision: pair.revision })
 }
 
-/// The object, and the first of its other versions from a key on and before another, at one moment.
+/// Reads the current object and up to `most` versions in the range `others` from one snapshot.
 async fn moment(
     hub: &Hub,
     (bucket, key): (&str, &str),
@@ -98,7 +100,7 @@ fn all_others(bucket: &str, key: &str) -> (Vec<u8>, Vec<u8>) {
     (all, end)
 }
 
-/// The version that a client names, or the newest; a delete marker is one, too.
+/// Finds the version `id`, or the latest one. The result may be a delete marker.
 pub async fn find_version(
     hub: &Hub,
     bucket: &str,
@@ -129,7 +131,7 @@ pub async fn find_version(
     Ok(None)
 }
 
-/// The version that a client names, or the newest, which must not be a delete marker.
+/// Returns the version `id`, or the latest one. Fails if it is missing or a delete marker.
 pub async fn need_version(hub: &Hub, bucket: &str, key: &str, id: Option<&str>) -> Outcome<Found> {
     let Some(found) = find_version(hub, bucket, key, id).await? else {
         return Err(match id {
@@ -153,7 +155,7 @@ pub async fn need_version(hub: &Hub, bucket: &str, key: &str, id: Option<&str>) 
     Err(refused.with("x-amz-delete-marker", "true").with("x-amz-version-id", version))
 }
 
-/// Changes what is noted of a version, whose data stay. The answer says which one it was.
+/// Updates a version's metadata without changing its data. The response carries the version ID.
 pub async fn alter(call: &Call, set: impl Fn(&mut Head) -> Outcome<()>) -> Outcome<Response<Body>> {
     let bucket = need_bucket(&call.hub, &call.bucket).await?;
     for _ in 0..TRIES_MAX {
@@ -174,7 +176,7 @@ pub async fn alter(call: &Call, set: impl Fn(&mut Head) -> Outcome<()>) -> Outco
     Err(Refused::new(StatusCode::CONFLICT, "OperationAborted", message))
 }
 
-/// Where the version `null` is, if it is not the object, and the revision of what says so.
+/// Returns the position of a noncurrent `null` version, and the revision of that pointer.
 async fn null_place(hub: &Hub, bucket: &str, key: &str) -> Outcome<(Option<String>, i64)> {
     let pair = hub.keys.get(keys::null(bucket, key)).await?;
     Ok(match pair {
@@ -183,7 +185,7 @@ async fn null_place(hub: &Hub, bucket: &str, key: &str) -> Outcome<(Option<Strin
     })
 }
 
-/// What `publish::prepare` does in a bucket with versions.
+/// Implements `publish::prepare` for versioned buckets.
 pub async fn prepare(
     hub: &Hub,
     (bucket, key): (&str, &str),
@@ -193,7 +195,7 @@ pub async fn prepare(
     change: &mut Change,
 ) -> Outcome<Done> {
     let (object, others) = moment(hub, (bucket, key), all_others(bucket, key), 2).await?;
-    // Those of a version that is to go are about that one.
+    // When deleting a specific version, the preconditions apply to that version.
     if !matches!(write, Write::Remove { .. }) {
         conditions.check_write(key, object.as_ref().map(|found| &found.head))?;
     }
@@ -215,7 +217,7 @@ pub async fn prepare(
     }
 }
 
-/// What there is of a key.
+/// A snapshot of a key's latest versions.
 struct History<'a> {
     hub: &'a Hub,
     bucket: &'a str,
@@ -234,7 +236,7 @@ impl History<'_> {
         keys::null(self.bucket, self.key)
     }
 
-    /// Makes a version the newest.
+    /// Adds a version as the latest.
     async fn add(
         self,
         mut new: Head,
@@ -248,7 +250,7 @@ impl History<'_> {
         let revision = self.object.as_ref().map_or(0, |found| found.revision);
         change.conditions.push(written_at(object.clone(), revision));
         if self.object.is_none() {
-            // Nor has a newer delete marker come.
+            // Also require that no newer delete marker has appeared.
             let (all, end) = all_others(self.bucket, self.key);
             let end = self.others.first().map_or(end, |found| found.key.clone());
             change.conditions.push(nothing_in(between(all, end)));
@@ -281,7 +283,7 @@ impl History<'_> {
         Ok(Done { version: Some(new.version().to_owned()), marker: new.marker })
     }
 
-    /// There is one version `null`: that which is among the others goes when `new` comes.
+    /// Removes the noncurrent `null` version that `new` replaces, since a key has only one.
     async fn replace_null(&self, new: &Head, change: &mut Change) -> Outcome<()> {
         let (old, revision) = null_place(self.hub, self.bucket, self.key).await?;
         change.conditions.push(written_at(self.null(), revision));
@@ -300,7 +302,7 @@ impl History<'_> {
         Ok(())
     }
 
-    /// Removes a version; if it was the newest, the one before it is that now.
+    /// Deletes a version. If it was the latest, its predecessor becomes the latest.
     async fn remove(
         self,
         (id, passes): (&str, bool),
@@ -329,7 +331,7 @@ impl History<'_> {
         }
         discard_pieces(change, &found.head);
         match (&self.object, self.others.first()) {
-            // It is not the newest as long as this one is there.
+            // The deleted version is not the latest as long as this one exists.
             (Some(newer), _) => change.conditions.push(is_there(newer.key.clone())),
             (None, Some(newer)) if newer.key != found.key => {
                 change.conditions.push(is_there(newer.key.clone()));
@@ -345,7 +347,8 @@ impl History<'_> {
         Ok(done(found.head.marker))
     }
 
-    /// The newest version has gone, and `next` is the newest now. Whether that is an object.
+    /// Promotes `next` after the latest version was deleted. Returns whether it is an object rather
+    /// than a delete marker.
     fn follow(&self, next: Option<&Found>, change: &mut Change) -> bool {
         let Some(next) = next else { return false };
         change.conditions.push(written_at(next.key.clone(), next.revision));

@@ -1,4 +1,4 @@
-//! Versions against a naive model, and as clients see them.
+//! Versioning, tested against a naive model and through the S3 API.
 
 use super::*;
 use crate::blob_id::BlobId;
@@ -13,7 +13,7 @@ use synod_base::Rng;
 const ON: &str = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
 const OFF: &str = "<VersioningConfiguration><Status>Suspended</Status></VersioningConfiguration>";
 
-/// A node without clients, over a keyspace with the bucket `b`.
+/// Creates a node without a listener, over a keyspace with the bucket `b`.
 fn hub(keys: &Arc<Memory>, dir: &std::path::Path) -> Arc<Hub> {
     let store = Store::open(dir).expect("a store");
     Arc::new(Hub::new("a", keys.clone(), Dialler(None), store).0)
@@ -46,7 +46,7 @@ async fn below(hub: &Hub, prefix: Vec<u8>) -> Vec<Pair> {
     hub.keys.page(prefix, end, 1_000).await.expect("a page")
 }
 
-/// All data that were written are some version's or in the trash, and none are both.
+/// Checks that every written blob is either in a version or in the trash, but not both.
 async fn nothing_is_lost(hub: &Hub, mut written: Vec<BlobId>) {
     let mut found = Vec::new();
     for entry in all(hub, 1_000).await {
@@ -60,7 +60,7 @@ async fn nothing_is_lost(hub: &Hub, mut written: Vec<BlobId>) {
     assert_eq!(found, written);
 }
 
-/// What a model has of a version: its id, its content, and whether it is a delete marker.
+/// A version in the model: its ID, its content, and whether it is a delete marker.
 type Known = (String, String, bool);
 
 #[tokio::test]
@@ -71,7 +71,7 @@ async fn whatever_is_done_versions_are_those_of_a_naive_model() {
         let hub = hub(&keys, dir.path());
         keep(&keys, None);
         let (mut on, mut written) = (None, Vec::new());
-        // The newest first, for two keys of which one begins as the other.
+        // Versions are newest first. One key is a prefix of the other.
         let mut model: [(&str, Vec<Known>); 2] = [("k", vec![]), ("k\u{1}", vec![])];
         for step in 0..60 {
             if rng.below(8) == 0 {
@@ -183,7 +183,7 @@ async fn clients_get_each_version_and_the_marks_of_deletes() {
         let id = head.get("x-amz-version-id").map(|id| id.to_str().expect("text").to_owned());
         id.unwrap_or_default()
     };
-    // What was there before has the version `null`.
+    // An object that predates versioning has the version `null`.
     nodes.put("/b/x", b"first").await;
     nodes.all_tell(&[("PUT", "/b?versioning=", ON, 200, "")]).await;
     let (_, head, _) = nodes.told("PUT", "/b/x", &[], "second").await;
@@ -213,7 +213,7 @@ async fn clients_get_each_version_and_the_marks_of_deletes() {
         ])
         .await;
 
-    // A copy of an old version makes it the newest again.
+    // Copying an old version makes it the latest again.
     let copy = format!("b/x?versionId={second}");
     let (status, head, _) = nodes.told("PUT", "/b/x", &[("x-amz-copy-source", &copy)], "").await;
     assert!(status == 200 && head["x-amz-copy-source-version-id"] == *second);
@@ -238,7 +238,7 @@ async fn clients_get_each_version_and_the_marks_of_deletes() {
     }
     assert_eq!(found, [&*third, &*marker, &*second, NULL]);
 
-    // A marker that is deleted brings the object back; so does the newest version.
+    // Deleting the marker or the latest version restores the previous one.
     let objects = [&third, &marker]
         .map(|id| format!("<Object><Key>x</Key><VersionId>{id}</VersionId></Object>"));
     let request = format!("<Delete>{}</Delete>", objects.concat());
@@ -249,7 +249,7 @@ async fn clients_get_each_version_and_the_marks_of_deletes() {
     nodes.all_tell(&[("DELETE", &format!("/b/x?versionId={second}"), "", 204, "")]).await;
     nodes.all_tell(&[("GET", "/b/x", "", 200, "first")]).await;
 
-    // Without versions, new objects replace each other and nothing else.
+    // With versioning suspended, new objects replace only each other.
     nodes
         .all_tell(&[("PUT", "/b/y", "kept", 200, ""), ("PUT", "/b?versioning=", OFF, 200, "")])
         .await;
@@ -293,7 +293,7 @@ async fn listings_of_versions_have_prefixes_and_markers() {
     assert_eq!(inner(&words, "IsTruncated"), "false");
 }
 
-/// `aws s3 rb` cannot see them.
+/// `aws s3 rb` does not see incomplete uploads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn uploads_that_nobody_completes_do_not_keep_a_bucket() {
     let nodes = Nodes::start().await;

@@ -7,7 +7,7 @@ use crate::error::{Outcome, Refused};
 use crate::query::Query;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-/// Parameters that describe the signature or the SDK, and ask for nothing.
+/// Parameters that only describe the signature or the SDK.
 const NOT_HEADERS: [&str; 9] = [
     "x-amz-algorithm",
     "x-amz-content-sha256",

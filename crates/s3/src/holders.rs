@@ -1,6 +1,6 @@
-//! Which nodes have an object's bytes, and where they listen: for whoever wants to work beside them.
+//! Data locality queries: the nodes that hold an object's data, and their addresses.
 //!
-//! Only the keyspace is read. Whether the copies are whole is for `explain` to find out.
+//! Only the keyspace is read. `explain` checks whether the files are intact.
 
 use crate::error::{Outcome, Refused};
 use crate::history::need_version;
@@ -12,28 +12,29 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use synod_http::Body;
 
-/// The parameter that asks for an object's [`Holders`]; with the value [`NODES`], for the nodes' addresses.
+/// The query parameter that requests an object's [`Holders`], or the node addresses if its value is
+/// [`NODES`].
 pub(crate) const ASKS: &str = "synod-holders";
 pub(crate) const NODES: &str = "nodes";
-/// The header of the answer. Other stores pass the parameter over, and answer with the object.
+/// The header that marks the response. Other stores ignore the parameter and return the object.
 pub(crate) const MARK: &str = "x-synod-holders";
 
-/// Who has the pieces of an object, in their order.
+/// The holders of each piece of an object, in order.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Holders(Vec<Piece>);
 
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 struct Piece {
     bytes: u64,
-    /// Those that a reader asks: not those with parity.
+    /// The holders of replicas or data shards, but not of parity.
     nodes: Vec<String>,
-    /// Each has one of so many parts; 1: a copy.
+    /// The number of data shards; 1 for replicas.
     parts: u64,
 }
 
 impl Holders {
-    /// The nodes that have some of the bytes from one on and before another, and how many. A node may
-    /// come several times.
+    /// Returns the nodes that hold bytes in `from..to`, with their byte counts. A node may appear
+    /// more than once.
     pub fn of(&self, from: u64, to: u64) -> impl Iterator<Item = (&str, u64)> {
         let mut end = 0_u64;
         self.0.iter().flat_map(move |piece| {
@@ -45,7 +46,7 @@ impl Holders {
     }
 }
 
-/// Answers a request with [`ASKS`].
+/// Handles a request with the [`ASKS`] parameter.
 pub(crate) async fn answer(call: &Call) -> Outcome<Response<Body>> {
     let text = match call.query.get(ASKS) {
         Some(NODES) => {

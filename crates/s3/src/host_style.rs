@@ -1,5 +1,5 @@
-//! Buckets that are named by the host: `http://BUCKET.DOMAIN/KEY`. Such a request goes on as
-//! `/BUCKET/KEY`.
+//! Rewrites virtual-hosted-style requests (`http://BUCKET.DOMAIN/KEY`) to path style
+//! (`/BUCKET/KEY`).
 
 use http::header::HOST;
 use http::request::Parts;
@@ -10,12 +10,12 @@ use synod_http::Request;
 #[derive(Clone)]
 struct Sent(String);
 
-/// The path as the client sent it.
+/// Returns the path as the client sent it.
 pub fn sent_path(head: &Parts) -> &str {
     head.extensions.get::<Sent>().map_or(head.uri.path(), |sent| &sent.0)
 }
 
-/// The bucket that a host names below this domain.
+/// Extracts the bucket from a host name under `domain`.
 fn bucket<'h>(host: &'h str, domain: &str) -> Option<&'h str> {
     let host = host.rsplit_once(':').map_or(host, |(host, _)| host);
     let at = host.len().checked_sub(domain.len() + 1).filter(|at| *at > 0)?;

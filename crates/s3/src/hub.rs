@@ -1,4 +1,4 @@
-//! What all parts of a node's object store share.
+//! Shared state of a node's object store.
 
 use crate::blob_id::{BlobId, hex, random};
 use crate::dial::Dialler;
@@ -13,26 +13,26 @@ use synod_blob::Redundancy;
 use synod_coord::txn::written_at;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-/// Objects that clients send or get at a time. Each takes up to 1 MiB of memory.
+/// The maximum number of concurrent client transfers. Each uses up to 1 MiB of memory.
 const TRANSFERS_MAX: usize = 256;
-/// Damaged copies that wait for their repair; more are found again when they are read again.
+/// The capacity of the queue of corrupt files. Dropped entries are detected again on the next read.
 const DAMAGED_MAX: usize = 1_024;
 const TRY_AGAIN: Duration = Duration::from_millis(500);
 
-/// What all parts of a node's object store share.
+/// The shared state of a node's object store.
 #[derive(Clone)]
 pub struct Hub {
     /// This node's name.
     pub name: String,
     /// The cluster's keyspace.
     pub keys: Arc<dyn Keyspace>,
-    /// The copies that are here.
+    /// The local blob files.
     pub store: Store,
     /// The other nodes.
     pub peers: Arc<Peers>,
-    /// How large objects are kept, if that was chosen.
+    /// The configured erasure code for large objects, if any.
     pub large: Option<Redundancy>,
-    /// What this node has done.
+    /// This node's repair counters and state.
     pub work: Arc<Work>,
     /// When this node's state was created or restored, in ms since 1970.
     pub founded: u64,
@@ -43,7 +43,7 @@ pub struct Hub {
 }
 
 impl Hub {
-    /// Copies that are found to be damaged come out of the receiver.
+    /// Creates the hub and a receiver of blobs that were found corrupt.
     pub fn new(
         name: &str,
         keys: Arc<dyn Keyspace>,
@@ -60,17 +60,17 @@ impl Hub {
         (hub, receiver)
     }
 
-    /// The same over another view of the keyspace.
+    /// Returns a clone that uses another view of the keyspace.
     pub fn with_keys(&self, keys: Arc<dyn Keyspace>) -> Hub {
         Hub { keys, ..self.clone() }
     }
 
-    /// The same for writing one part of a multipart upload.
+    /// Returns a clone for writing one part of a multipart upload.
     pub fn for_part(&self, upload: &str, number: u32) -> Arc<Hub> {
         Arc::new(Hub { upload: Some((upload.to_owned(), number)), ..self.clone() })
     }
 
-    /// A place for a body that is sent or received, as long as it lasts.
+    /// Acquires a transfer permit, to be held while a body is sent or received.
     pub fn transfer(&self) -> Outcome<OwnedSemaphorePermit> {
         self.transfers.clone().try_acquire_owned().map_err(|_| Refused {
             code: "SlowDown",
@@ -78,15 +78,15 @@ impl Hub {
         })
     }
 
-    /// The copy that is here is not whole. If it could not be made anew, that is tried again by itself: whoever
-    /// reads it for another node that lacks the same must not have it tried at once.
+    /// Queues a corrupt local file for repair, unless its repair has already failed. Failed repairs
+    /// have their own retries, which reads by another repairing node must not trigger early.
     pub fn is_damaged(&self, blob: BlobId) {
         if self.work.lost_for(blob).is_none() {
             let _ = self.damaged.try_send(blob);
         }
     }
 
-    /// Tells the others where this node is, and makes the cluster's keys if it is the first.
+    /// Registers this node's address, and creates the cluster's credentials if they are missing.
     pub async fn introduce(&self, url: &str) {
         let mut told = false;
         while let Err(e) = self.try_introduce(url).await {
@@ -116,7 +116,7 @@ impl Hub {
         Ok(())
     }
 
-    /// Writes a record if nobody has.
+    /// Writes a record unless it exists.
     async fn make(&self, key: &str, record: &impl serde::Serialize) -> Result<(), Fault> {
         if self.keys.get(key.into()).await?.is_none() {
             let mut change = Change::default();

@@ -1,13 +1,13 @@
-//! How a blob is stored, and sent from node to node: the same bytes.
+//! The blob file format (an *image*), used both on disk and between nodes.
 //!
-//! | part | bytes |
+//! | section | bytes |
 //! |---|---|
-//! | head | `SYNBLOB1`, length of the label (u32), the label (JSON), CRC32C of all that |
-//! | frames | up to 64 KiB of data each, all but the last have so many, and a CRC32C |
-//! | foot | length of the data (u64), a CRC32C, `BEND` |
+//! | header | `SYNBLOB1`, label length (u32), label (JSON), CRC32C of all three |
+//! | frames | 64 KiB of data each (the last may be shorter) and a CRC32C |
+//! | footer | data length (u64), a CRC32C, `BEND` |
 //!
-//! Numbers are little-endian. **Invariants**: the checksums of frames and foot cover the blob's id
-//! and the place in it, so that no frame can stand for another; what has no foot was never finished.
+//! Integers are little-endian. **Invariants**: frame and footer checksums cover the blob ID and the
+//! position, so a misplaced frame is detected; a file without a footer is incomplete.
 
 use crate::blob_id::BlobId;
 use crate::buffers::Buffer;
@@ -18,27 +18,27 @@ use synod_base::crc32c_append;
 
 const MAGIC: &[u8; 8] = b"SYNBLOB1";
 const END: &[u8; 4] = b"BEND";
-/// Data of one frame.
+/// Data bytes per frame.
 pub const FRAME_DATA: usize = 64 << 10;
-/// A whole frame.
+/// The size of a full frame with its checksum.
 pub const FRAME: usize = FRAME_DATA + SUM;
 const SUM: usize = 4;
 pub const FOOT: usize = 16;
-/// A key of 1,024 bytes may take six times as many.
+/// The maximum label size. JSON escaping can expand a 1,024-byte key sixfold.
 pub const LABEL_MAX: usize = 16 << 10;
-/// What stands before the label.
+/// The number of bytes before the label.
 pub const HEAD_BEGIN: usize = 12;
 
-/// Whose the data are: lost heads can be made again from it.
+/// The object that a blob belongs to. Lost metadata can be recovered from the label.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Label {
     pub blob: BlobId,
     pub bucket: String,
     pub key: String,
-    /// Of a blob that is kept in parts: which one this is, and how many have data and parity.
+    /// The shard index, data shard count and parity shard count of an erasure-coded blob.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub part: Option<[usize; 3]>,
-    /// The length of a blob that is kept in parts.
+    /// The total length of an erasure-coded blob.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<u64>,
     /// The ID of the multipart upload that the blob was written for, and its part number there.
@@ -47,24 +47,24 @@ pub struct Label {
 }
 
 impl Label {
-    /// The label of a whole copy that was written by a single request.
+    /// Creates the label of a full replica written by a single request.
     pub fn new(blob: BlobId, bucket: &str, key: &str) -> Label {
         Label { blob, bucket: bucket.into(), key: key.into(), part: None, size: None, upload: None }
     }
 }
 
-/// Frames of so much data.
+/// Returns the number of frames for `size` bytes of data.
 pub fn frames(size: u64) -> u64 {
     size.div_ceil(FRAME_DATA as u64)
 }
 
-/// The length of a frame of a blob of this size.
+/// Returns the length of frame `index`, including its checksum.
 pub fn frame_length(size: u64, index: u64) -> usize {
     let left = size - index * FRAME_DATA as u64;
     usize::try_from(left).unwrap_or(usize::MAX).min(FRAME_DATA) + SUM
 }
 
-/// How much of a frame is data.
+/// Returns a frame's length without its checksum.
 pub fn data_of(frame: &[u8]) -> usize {
     frame.len().saturating_sub(SUM)
 }
@@ -79,7 +79,7 @@ pub fn head(label: &Label) -> Bytes {
     out.freeze()
 }
 
-/// The length of a whole head, by its first [`HEAD_BEGIN`] bytes.
+/// Returns the header length, given its first [`HEAD_BEGIN`] bytes.
 pub fn head_length(begin: &[u8]) -> Result<usize, String> {
     let length = begin.get(8..HEAD_BEGIN).and_then(|four| four.try_into().ok());
     let length = length.map_or(usize::MAX, |four| u32::from_le_bytes(four) as usize);
@@ -89,7 +89,7 @@ pub fn head_length(begin: &[u8]) -> Result<usize, String> {
     }
 }
 
-/// Reads a head.
+/// Verifies a header and returns its label.
 pub fn label(head: &[u8]) -> Result<Label, String> {
     let (data, sum) = head.split_at(head.len().saturating_sub(SUM));
     if crc32c_append(&[data]).to_le_bytes() != sum {
@@ -102,7 +102,7 @@ fn frame_sum(blob: BlobId, index: u64, data: &[u8]) -> [u8; SUM] {
     crc32c_append(&[&blob.0, &index.to_le_bytes(), data]).to_le_bytes()
 }
 
-/// Whether a frame is right.
+/// Verifies a frame's checksum.
 pub fn check_frame(blob: BlobId, index: u64, frame: &[u8]) -> Result<(), String> {
     let (data, sum) = frame.split_at(frame.len().saturating_sub(SUM));
     if frame_sum(blob, index, data) == sum { Ok(()) } else { Err(wrong_sum(index)) }
@@ -124,7 +124,7 @@ fn foot(blob: BlobId, size: u64) -> Bytes {
     out.freeze()
 }
 
-/// The length of the data, by the foot.
+/// Verifies a footer and returns the data length.
 pub fn size(blob: BlobId, foot: &[u8]) -> Result<u64, String> {
     let size = foot.get(..8).and_then(|eight| eight.try_into().ok()).map(u64::from_le_bytes);
     let right =
@@ -133,10 +133,10 @@ pub fn size(blob: BlobId, foot: &[u8]) -> Result<u64, String> {
     whole.ok_or_else(|| "it does not end as a blob does: it was cut or never finished".into())
 }
 
-/// Makes an image of data as they come.
+/// A streaming encoder of frames and the footer.
 pub struct Encoder {
     blob: BlobId,
-    /// The data of a frame that is not full.
+    /// The current partial frame.
     frame: Option<Buffer>,
     size: u64,
 }
@@ -146,12 +146,12 @@ impl Encoder {
         Encoder { blob, frame: None, size: 0 }
     }
 
-    /// Bytes of data so far.
+    /// Returns the number of data bytes consumed.
     pub fn size(&self) -> u64 {
         self.size
     }
 
-    /// Takes some of the data, as much as fits; gives a frame that is full.
+    /// Consumes up to one frame of `data`, and returns the frame if it is full.
     pub fn take(&mut self, data: &mut Bytes) -> Option<Bytes> {
         let mut frame = self.frame.take().unwrap_or_else(|| Buffer::new(0));
         let before = frame.len();
@@ -166,7 +166,7 @@ impl Encoder {
         None
     }
 
-    /// Takes the data of a whole frame, or of the last one.
+    /// Encodes a full frame, or the final one.
     pub fn take_whole(&mut self, frame: Buffer) -> Bytes {
         self.size += frame.len() as u64;
         self.close(frame)
@@ -180,28 +180,28 @@ impl Encoder {
         frame.freeze()
     }
 
-    /// The last frame, if it is not full.
+    /// Flushes the partial frame, if any.
     pub fn rest(&mut self) -> Option<Bytes> {
         let rest = self.frame.take().filter(|frame| !frame.is_empty())?;
         Some(self.close(rest))
     }
 
-    /// What is left: the last frame and the foot.
+    /// Returns the remaining partial frame and the footer.
     pub fn finish(mut self) -> Vec<Bytes> {
         self.rest().into_iter().chain([foot(self.blob, self.size)]).collect()
     }
 }
 
-/// The CRC32C of any bytes that are followed by their own.
+/// The CRC32C of any message followed by its own checksum.
 const RESIDUE: u64 = 0x4867_4bc7;
 
-/// Checks an image as it comes, in whatever pieces, without a copy of them.
+/// A zero-copy streaming verifier of blob files that accepts chunks of any size.
 pub struct Checker {
     blob: BlobId,
-    /// The head, until it is whole; then the last bytes, which may be the foot.
+    /// The incomplete header, and later the trailing bytes that may be the footer.
     kept: Vec<u8>,
     in_head: bool,
-    /// Bytes of frames so far, and the sum of the one that is not full.
+    /// The number of frame bytes seen. `sum` covers the current frame.
     framed: u64,
     sum: Digest,
 }
@@ -212,7 +212,7 @@ impl Checker {
         Checker { blob, kept: Vec::new(), in_head: true, framed: 0, sum }
     }
 
-    /// Takes what came.
+    /// Verifies the next chunk.
     pub fn take(&mut self, mut data: &[u8]) -> Result<(), String> {
         while self.in_head && !data.is_empty() {
             let begun = self.kept.len() >= HEAD_BEGIN;
@@ -262,7 +262,7 @@ impl Checker {
         if is_right { Ok(()) } else { Err(wrong_sum((self.framed - 1) / FRAME as u64)) }
     }
 
-    /// All came: the length of the data.
+    /// Checks that the file is complete, and returns the data length.
     pub fn finish(self) -> Result<u64, String> {
         if self.in_head || self.kept.len() < FOOT {
             return Err("it ends too early".into());

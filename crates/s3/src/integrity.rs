@@ -8,7 +8,7 @@ use crate::work::Work;
 use synod_coord::txn::written_at;
 
 const PAGE: usize = 500;
-/// Unreadable objects that are named, and the characters of each name.
+/// The maximum number of unreadable objects reported by name.
 const NAMED_MAX: usize = 10;
 const NAME_CHARS_MAX: usize = 200;
 
@@ -17,9 +17,9 @@ const NAME_CHARS_MAX: usize = 200;
 pub struct Audit {
     /// Objects, versions and uploaded parts whose data is lost.
     pub unreadable: u64,
-    /// The first of these, as `BUCKET/KEY`.
+    /// The first unreadable objects, as `BUCKET/KEY`.
     pub names: Vec<String>,
-    /// Those of them that refer to a blob without a record.
+    /// The number of unreadable objects that reference a blob without a record.
     pub unrecorded: u64,
 }
 
@@ -57,8 +57,8 @@ fn suspects(
 }
 
 impl Hub {
-    /// Reads all objects, versions and uploaded parts. Where a blob's record is missing and this node has
-    /// the file, it writes the record again.
+    /// Audits all objects, versions and uploaded parts. Recreates a missing blob record if this
+    /// node has the file.
     pub async fn audit(&self) -> Result<Audit, Fault> {
         self.keys.barrier().await?;
         let mut audit = Audit::default();
@@ -84,7 +84,8 @@ impl Hub {
         Ok(audit)
     }
 
-    /// `name` is `BUCKET/KEY`; an uploaded part has none.
+    /// Checks a suspect and updates the audit. `name` is `BUCKET/KEY`, or `None` for an uploaded
+    /// part.
     async fn examine(
         &self,
         suspect: &Suspect,
@@ -119,7 +120,7 @@ impl Hub {
         let label = self.report(blob, Depth::Header).await.ok().and_then(|report| report.label);
         let Some(label) = label else { return Ok(false) };
         let [own, data, parity] = label.part.unwrap_or([0, 1, 0]);
-        // The other holders enter themselves when they adopt their files.
+        // The other holders add themselves when they adopt their files.
         let holder = |position| if position == own { self.name.clone() } else { String::new() };
         let nodes = (0..data + parity).map(holder).collect();
         let object = name.and_then(|name| name.split_once('/'));

@@ -1,21 +1,21 @@
-//! What the store asks of the keyspace, and what it keeps there.
+//! The object store's interface to the keyspace, and its metadata schema.
 //!
 //! | key below `synod/s3/` | value |
 //! |---|---|
-//! | `access` | the key pair that requests are signed with |
-//! | `secret` | by which the nodes know each other |
-//! | `_user/NAME` | when the name went to its present user: see [`synod_coord::S3_USERS`] |
-//! | `node/NAME` | where a node's objects are reached |
+//! | `access` | the key pair that signs requests |
+//! | `secret` | the shared secret that authenticates nodes |
+//! | `_user/NAME` | when the current user got the name: see [`synod_coord::S3_USERS`] |
+//! | `node/NAME` | the address of a node's object store |
 //! | `bucket/NAME` | [`Bucket`] |
-//! | `setting/BUCKET/NAME` | what a bucket has beside: tags, CORS, lifecycle |
-//! | `object/BUCKET/KEY` | [`Head`] of the newest version, unless that is a delete marker |
-//! | `version/BUCKET/KEY\0PLACE` | [`Head`] of an older version, or of a delete marker; newest first |
-//! | `null/BUCKET/KEY` | the place of the version `null`, if it is among these |
+//! | `setting/BUCKET/NAME` | bucket configuration: tags, CORS, lifecycle |
+//! | `object/BUCKET/KEY` | [`Head`] of the latest version, unless that is a delete marker |
+//! | `version/BUCKET/KEY\0PLACE` | [`Head`] of an older version or a delete marker; newest first |
+//! | `null/BUCKET/KEY` | the position of the `null` version, if it is under `version/` |
 //! | `upload/BUCKET/KEY\0ID`, `part/ID/NUMBER` | [`Upload`], [`Part`] |
-//! | `blob/ID` | [`Blob`]: who holds the copies |
-//! | `repair/NODE/ID` | a copy that a node has to make or to check |
-//! | `repair/NODE/x-dead-ID` | a tombstone: dead blobs whose files that node has to delete |
-//! | `trash/TIME-ID` | blobs whose objects are gone |
+//! | `blob/ID` | [`Blob`]: the nodes that hold the data |
+//! | `repair/NODE/ID` | a replica or shard that the node must rebuild or verify |
+//! | `repair/NODE/x-dead-ID` | a tombstone: dead blobs whose files the node must delete |
+//! | `trash/TIME-ID` | blobs of deleted objects |
 
 use crate::access::{Grant, Owner};
 use crate::blob_id::BlobId;
@@ -29,67 +29,67 @@ use synod_coord::prefix_range;
 use synod_coord::txn::{change_if, delete, put};
 use synod_mvcc::{Compare, KeyRange, TxnRequest};
 
-/// What comes later.
+/// A boxed future for a keyspace operation.
 pub type Later<'a, T> = Pin<Box<dyn Future<Output = Result<T, Fault>> + Send + 'a>>;
 
-/// A key with its value.
+/// A key-value pair.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Pair {
     /// The key.
     pub key: Bytes,
     /// The value.
     pub value: Bytes,
-    /// When it was last written; never 0.
+    /// The revision of the last write; never 0.
     pub revision: i64,
 }
 
-/// Some values are secrets: none is shown.
+/// Omits the value, which may be a secret.
 impl fmt::Debug for Pair {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Pair").field(&self.key).field(&self.revision).finish()
     }
 }
 
-/// Why the keyspace did not do something.
+/// A keyspace error.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Fault {
-    /// There is no leader, or no answer in time. A change may or may not have been made.
+    /// No leader, or a timeout. A write may or may not have been applied.
     Unavailable(String),
-    /// Its quota is used up. Nothing was changed.
+    /// The quota is exhausted. Nothing was changed.
     Full,
-    /// What is stored cannot be read.
+    /// A stored value cannot be decoded.
     Broken(String),
-    /// The user who asks may not do it any more.
+    /// The user no longer has permission.
     Forbidden,
 }
 
-/// Writes that are made together, or not at all.
+/// A set of writes that is applied atomically.
 #[derive(Clone, PartialEq, Default)]
 pub struct Change {
-    /// All of them must hold.
+    /// Preconditions, all of which must hold.
     pub conditions: Vec<Compare>,
-    /// Keys and values.
+    /// Keys and values to write.
     pub puts: Vec<(Vec<u8>, Vec<u8>)>,
-    /// All keys of these ranges, before that.
+    /// Ranges to delete before the puts.
     pub deletes: Vec<KeyRange>,
-    /// A user, and a bucket whose keys he must be allowed to write when this is done. `None`: no user's
-    /// right is needed.
+    /// A user and a bucket that the user must be allowed to write at commit time. `None` skips the
+    /// check.
     pub by: Option<(String, String)>,
 }
 
 impl Change {
-    /// Whether it changes nothing, whatever its conditions are.
+    /// Returns whether the change has no puts or deletes.
     pub fn is_empty(&self) -> bool {
         self.puts.is_empty() && self.deletes.is_empty()
     }
 
-    /// Writes a record.
+    /// Adds a put of a JSON record.
     pub fn put(&mut self, key: Vec<u8>, record: &impl Serialize) {
-        // Records have string keys only, so that they always become JSON.
+        // Records have only string keys, so serialization cannot fail.
         self.puts.push((key, serde_json::to_vec(record).unwrap_or_default()));
     }
 
-    /// The same as the cell agrees on it.
+    /// Converts the change into a transaction for the cell.
     pub fn transaction(self) -> TxnRequest {
         let puts = self.puts.into_iter().map(|(key, value)| put(key, value, 0));
         change_if(self.conditions, self.deletes.into_iter().map(delete).chain(puts).collect())
@@ -98,30 +98,30 @@ impl Change {
 
 /// The cluster's replicated keyspace.
 pub trait Keyspace: Send + Sync + 'static {
-    /// Waits until what is read here is at least as recent as this call.
+    /// Waits until local reads reflect all writes committed before this call.
     fn barrier(&self) -> Later<'_, ()>;
-    /// A pair, as this node has it.
+    /// Reads a key from the local replica.
     fn get(&self, key: Vec<u8>) -> Later<'_, Option<Pair>>;
-    /// All pairs, as this node has them now.
+    /// Returns a snapshot of the local replica.
     fn snapshot(&self) -> Box<dyn Snapshot>;
-    /// Makes a change, if its conditions hold.
+    /// Applies a change if its conditions hold, and returns whether they did.
     fn commit(&self, change: Change) -> Later<'_, bool>;
-    /// What a user of the cluster may do with the keys of a bucket, as this node knows it. `None`:
-    /// there is no such user.
+    /// Returns a user's permissions on a bucket from local state, or `None` if the user does not
+    /// exist.
     fn rights(&self, user: &str, bucket: &str) -> Option<Rights>;
-    /// Whether the cluster has a node of this name, as this one knows it.
+    /// Returns whether the node is a cluster member, according to local state.
     fn is_member(&self, node: &str) -> bool;
 }
 
-/// The keyspace at one moment.
+/// A point-in-time view of the keyspace.
 pub trait Snapshot: Send + 'static {
-    /// Pairs from `from` on and before `to`, by key: at most so many, and fewer if they are large.
-    /// None means that there are none.
+    /// Returns up to `most` pairs in `from..to` in key order, or fewer if they are large. An empty
+    /// result means that the range is empty.
     fn page(&self, from: &[u8], to: &[u8], most: usize) -> Result<Vec<Pair>, Fault>;
 }
 
 impl dyn Keyspace {
-    /// Reads what is there now, in a thread that may take its time.
+    /// Runs `read` against a current snapshot on a blocking thread.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&dyn Snapshot) -> Result<T, Fault> + Send + 'static,
@@ -131,7 +131,7 @@ impl dyn Keyspace {
         read.map_err(|e| Fault::Unavailable(e.to_string()))?
     }
 
-    /// See [`Snapshot::page`].
+    /// Runs [`Snapshot::page`] against a current snapshot.
     pub(crate) async fn page(
         &self,
         from: Vec<u8>,
@@ -142,39 +142,39 @@ impl dyn Keyspace {
     }
 }
 
-/// What a user may do.
+/// A user's permissions on a bucket.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Rights {
-    /// His number: another one with each password.
+    /// The user number, which changes with each password.
     pub number: u64,
-    /// All keys of the bucket may be read.
+    /// Whether the user may read all keys of the bucket.
     pub read: bool,
-    /// They may be written.
+    /// Whether the user may write all keys of the bucket.
     pub write: bool,
-    /// He has the role `root`.
+    /// Whether the user has the `root` role.
     pub all: bool,
 }
 
-/// Reads a record.
+/// Decodes a JSON record.
 pub fn decode<T: DeserializeOwned>(pair: &Pair) -> Result<T, Fault> {
     let key = || String::from_utf8_lossy(&pair.key).into_owned();
     serde_json::from_slice(&pair.value).map_err(|e| Fault::Broken(format!("{:?}: {e}", key())))
 }
 
-/// Where everything is.
+/// The prefix of all object store keys.
 pub const ROOT: &str = "synod/s3/";
-/// A [`Access`].
+/// The key of the [`Access`] record.
 pub const ACCESS: &str = synod_coord::S3_ACCESS;
-/// A [`Secret`].
+/// The key of the [`Secret`] record.
 pub const SECRET: &str = synod_coord::S3_SECRET;
 
-/// What there are keys of. Buckets may have these names, too.
+/// The record kinds below [`ROOT`]. Buckets may have these names too.
 pub const KINDS: [&str; 11] = [
     "blob", "bucket", "node", "null", "object", "part", "repair", "setting", "trash", "upload",
     "version",
 ];
 
-/// The keys that stand for a bucket where users get rights. There are none.
+/// Returns the virtual key prefix on which roles grant access to a bucket.
 pub fn of_bucket(name: &str) -> String {
     format!("{ROOT}{name}/")
 }
@@ -192,23 +192,23 @@ pub fn bucket(name: &str) -> Vec<u8> {
     key("bucket", &[name])
 }
 
-/// With an empty name: what all settings of the bucket begin with.
+/// Returns a setting's key. An empty name gives the prefix of all the bucket's settings.
 pub fn setting(bucket: &str, name: &str) -> Vec<u8> {
     key("setting", &[bucket, name])
 }
 
-/// With an empty key: what all objects of the bucket begin with.
+/// Returns an object's key. An empty name gives the prefix of all the bucket's objects.
 pub fn object(bucket: &str, name: &str) -> Vec<u8> {
     key("object", &[bucket, name])
 }
 
-/// Keys may have any character but the zero, which so ends them. With an empty place: what all
-/// versions of the key begin with.
+/// Returns a version's key. NUL terminates the name, which may contain any other character. An
+/// empty `place` gives the prefix of all the object's versions.
 pub fn version(bucket: &str, name: &str, place: &str) -> Vec<u8> {
     key("version", &[bucket, &format!("{name}\0{place}")])
 }
 
-/// What the versions of all keys that begin with `prefix` begin with.
+/// Returns the key prefix of the versions of all objects under `prefix`.
 pub fn versions(bucket: &str, prefix: &str) -> Vec<u8> {
     key("version", &[bucket, prefix])
 }
@@ -217,7 +217,7 @@ pub fn null(bucket: &str, name: &str) -> Vec<u8> {
     key("null", &[bucket, name])
 }
 
-/// See [`version`] for the zero.
+/// Returns a multipart upload's key. NUL terminates the name, as in [`version`].
 pub fn upload(bucket: &str, name: &str, id: &str) -> Vec<u8> {
     key("upload", &[bucket, &format!("{name}\0{id}")])
 }
@@ -250,7 +250,7 @@ pub fn repairs(node: &str) -> Vec<u8> {
     key("repair", &[node, ""])
 }
 
-/// Sorted by time.
+/// Returns a trash key. These keys sort by time.
 pub fn trash(now: u64, unique: BlobId) -> Vec<u8> {
     key("trash", &[&format!("{now:015}-{unique}")])
 }
@@ -259,17 +259,17 @@ pub fn all_trash() -> Vec<u8> {
     key("trash", &[""])
 }
 
-/// The first key behind all that begin so.
+/// Returns the exclusive upper bound of all keys with this prefix.
 pub fn end_of(prefix: &[u8]) -> Vec<u8> {
     prefix_range(prefix).end.to_vec()
 }
 
-/// The next key.
+/// Returns the immediate successor of `key`.
 pub fn after(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
 
-/// A key pair, as S3's clients have it.
+/// An S3 key pair.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Access {
     /// AWS_ACCESS_KEY_ID
@@ -278,38 +278,38 @@ pub struct Access {
     pub secret_key: String,
 }
 
-/// What the nodes prove to each other that they know.
+/// The shared secret that authenticates requests between nodes.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Secret {
     pub secret: String,
 }
 
-/// Where a node's objects are.
+/// The registration of a storage node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Node {
-    /// `http://host:port`, or the same with TLS.
+    /// `http://host:port` or `https://host:port`.
     pub url: String,
-    /// It was silent for so long that others make its copies.
+    /// Whether the node has been unreachable for so long that others rebuild its data.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lost: bool,
 }
 
 #[derive(Clone, Serialize, Deserialize, Default)]
 pub struct Bucket {
-    /// ms since 1970.
+    /// The creation time in Unix ms.
     pub created: u64,
-    /// As the client that made it wants it named; empty: us-east-1.
+    /// The region that the creator specified. Empty means us-east-1.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub location: String,
-    /// None: it never had any.
+    /// The versioning state, or `None` if versioning was never configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub versions: Option<Versions>,
-    /// Versions can be kept from being removed.
+    /// The Object Lock configuration, if enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lock: Option<Lock>,
 }
 
-/// How versions are kept, if nobody says otherwise.
+/// A bucket's Object Lock configuration with its default retention.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Lock {
     pub default: Option<(Mode, Period)>,
@@ -323,83 +323,84 @@ pub enum Period {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Mode {
-    /// Who may do everything can remove it nevertheless.
+    /// Root can bypass the retention.
     Governance,
-    /// Nobody can.
+    /// Nobody can bypass the retention.
     Compliance,
 }
 
-/// A version cannot be removed before this time, ms since 1970.
+/// A retention period: the version cannot be deleted before `until` (Unix ms).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Retention {
     pub mode: Mode,
     pub until: u64,
 }
 
-/// What keeps a version from being removed.
+/// A version's Object Lock state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Kept {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention: Option<Retention>,
-    /// Whether there is a legal hold; None: there never was.
+    /// The legal hold status, or `None` if it was never set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hold: Option<bool>,
 }
 
-/// What becomes of an object that is replaced or deleted.
+/// A bucket's versioning state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Versions {
-    /// It stays as a version.
+    /// Overwritten and deleted objects are kept as versions.
     Enabled,
-    /// It stays if it is a version, and new ones replace each other.
+    /// Existing versions are kept, but new writes replace the `null` version.
     Suspended,
 }
 
-/// An object without its bytes.
+/// An object's metadata.
 #[derive(Clone, Serialize, Deserialize, Default, Debug)]
 pub struct Head {
     pub size: u64,
-    /// Without quotes.
+    /// The ETag, without quotes.
     pub etag: String,
-    /// ms since 1970.
+    /// The modification time in Unix ms.
     pub modified: u64,
-    /// Headers that come back as they were given: type, metadata, ...
+    /// Headers that are returned verbatim, such as the content type and user metadata.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub headers: BTreeMap<String, String>,
     /// Checksums in Base64.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sums: BTreeMap<Kind, String>,
-    /// Where the bytes are, in order, each with its length.
+    /// The blobs that hold the data, in order, with their lengths.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pieces: Vec<(BlobId, u64)>,
-    /// If the client sent any, the checksums of these pieces.
+    /// The checksums of the pieces, if the client sent any.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub part_sums: Vec<String>,
-    /// The multipart upload that made it.
+    /// The ID of the multipart upload that created the object.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub upload: String,
-    /// Its place among the versions of its key, and its id unless it is `null`. Empty: it was written
-    /// when the bucket had no versions.
+    /// The sort position among the key's versions, which is also the version ID unless `null` is
+    /// set. Empty if the bucket was unversioned at the time of the write.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub place: String,
-    /// Clients call it `null`, though it has a place.
+    /// Whether the version ID is `null` even though `place` is set.
     #[serde(default, skip_serializing_if = "is_default")]
     pub null: bool,
-    /// By name.
+    /// Tag values by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tags: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub kept: Kept,
-    /// It says that the object was deleted.
+    /// Whether this is a delete marker.
     #[serde(default, skip_serializing_if = "is_default")]
     pub marker: bool,
-    /// The user who has written it. `None`: it belongs to the cluster, as the bucket does.
+    /// The user who wrote the object. `None` means the cluster, which also owns the bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Owner,
-    /// The owner's user number at that time, which tells the owner from a later user of the name.
+    /// The owner's user number at write time, which distinguishes the owner from a later user of
+    /// the same name.
     #[serde(default, skip_serializing_if = "is_default")]
     pub owner_number: u64,
-    /// Its ACL. `None`: the owner has all rights.
+    /// The ACL. `None` gives the owner full control.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub acl: Option<Vec<Grant>>,
 }
@@ -412,13 +413,14 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 pub struct Upload {
     pub started: u64,
     pub headers: BTreeMap<String, String>,
-    /// The checksum that it is to have, and whether of the whole object or of its parts' checksums.
+    /// The checksum algorithm, and whether it covers the full object rather than the parts'
+    /// checksums.
     pub sum: Option<(Kind, bool)>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tags: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub kept: Kept,
-    /// As of the object that it makes.
+    /// The owner of the resulting object.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Owner,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -434,19 +436,19 @@ pub struct Part {
     pub modified: u64,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sums: BTreeMap<Kind, String>,
-    /// None: it is empty.
+    /// `None` for an empty part.
     pub blob: Option<BlobId>,
 }
 
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct Blob {
     pub size: u64,
-    /// The nodes that are to have a copy, or in this order its parts.
+    /// The replica holders, or the shard holders in shard order.
     pub nodes: Vec<String>,
-    /// So many of these parts have the data, the others parity. 1: each is a copy.
+    /// The number of data shards; the rest are parity. 1 means plain replication.
     #[serde(default = "one", skip_serializing_if = "is_one")]
     pub data: usize,
-    /// Bucket and key of its object, if that is another one than the blob was written for.
+    /// The object's bucket and key, if they differ from those that the blob was written for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub object: Option<(String, String)>,
 }

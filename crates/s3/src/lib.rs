@@ -1,14 +1,14 @@
-//! Objects behind the S3 protocol, with copies on several nodes; decides by `synod-blob`.
+//! A replicated object store with an S3 API. `synod-blob` makes the placement decisions.
 //!
-//! **Why a crate**: it needs of the cluster only what [`Keyspace`] says, so that it runs in a test
+//! **Why a crate**: it depends on the cluster only through [`Keyspace`], so tests can run it
 //! without one.
 //!
 //! **Invariants**
-//! - An object is acknowledged when enough copies of its bytes are durable and its head is agreed on.
-//! - An object changes in one transaction, which also decides the conditions of the request.
-//! - A reader gets the bytes that were written, or an error: never fewer, never others.
-//! - A file is deleted only with proof that it is dead; without a record it is quarantined.
-//! - Memory does not grow with an object's size.
+//! - A write is acknowledged once a quorum of its data is durable and its metadata is committed.
+//! - An object changes in one transaction, which also evaluates the request's preconditions.
+//! - A reader gets exactly the bytes that were written, or an error.
+//! - A file is deleted only with proof that it is dead. A file without a record is quarantined.
+//! - Memory use does not grow with object size.
 //!
 //! **Must not know**: consensus, how the keyspace is stored.
 
@@ -101,10 +101,10 @@ pub use start::{Objects, Settings, start};
 pub use users::pair_of_user;
 pub use work::{NodeStatus, Status};
 
-/// Where the nodes' addresses are: `synod/s3/node/NAME`.
+/// The key prefix of the node addresses: `synod/s3/node/NAME`.
 pub const NODES: &str = "synod/s3/node/";
 
-/// ms since 1970.
+/// Returns the Unix time in ms.
 pub fn now() -> u64 {
     time::now()
 }

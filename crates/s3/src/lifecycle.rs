@@ -1,4 +1,4 @@
-//! A bucket's rules about what goes by itself, and when. `expire.rs` follows them.
+//! Bucket lifecycle rules, which `expire.rs` enforces.
 
 use crate::blob_id::{hex, random};
 use crate::error::{Outcome, Refused};
@@ -18,14 +18,14 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use synod_http::Body;
 
-/// S3's limits: rules of a bucket, characters of their names, and newer versions that stay.
+/// S3's limits on rules per bucket, ID length and retained noncurrent versions.
 const RULES_MAX: usize = 1_000;
 const ID_MAX: usize = 255;
 const NEWER_MAX: u32 = 100;
 /// The name of the setting.
 pub const SETTING: &str = "lifecycle";
 
-/// What a rule is about. All of it must fit.
+/// A rule's filter. All conditions must match.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Filter {
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -38,29 +38,29 @@ struct Filter {
     smaller_than: Option<u64>,
 }
 
-/// How the filter was written: clients compare what they get with what they sent.
+/// The filter's original XML form, preserved because clients compare it with what they sent.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 enum Written {
-    /// The prefix alone, without a filter around it.
+    /// A `Prefix` without a `Filter` element.
     Bare,
-    /// One condition at most.
+    /// A `Filter` with at most one condition.
     One,
-    /// With `And`.
+    /// A `Filter` with `And`.
     And,
 }
 
-/// When objects go.
+/// An expiration action.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 enum When {
-    /// So long after they were written.
+    /// Expire this many days after the write.
     Days(u32),
-    /// From this time on, ms since 1970.
+    /// Expire from this date on (Unix ms).
     From(u64),
-    /// Delete markers go when there is nothing else of their object.
+    /// Remove delete markers that have no other versions.
     LoneMarkers,
 }
 
-/// One rule.
+/// A lifecycle rule.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Rule {
     id: String,
@@ -69,10 +69,10 @@ pub struct Rule {
     written: Written,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     objects: Option<When>,
-    /// Days after an old version was replaced, and how many newer old ones stay in any case.
+    /// `NoncurrentDays` and `NewerNoncurrentVersions`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     old: Option<(u32, u32)>,
-    /// Days after an upload began.
+    /// `DaysAfterInitiation` for aborting incomplete uploads.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     uploads: Option<u32>,
 }
@@ -85,7 +85,7 @@ fn invalid(why: impl Into<String>) -> Refused {
     Refused::bad("InvalidArgument", why)
 }
 
-/// A number of days or versions, from 1 on.
+/// Parses a positive number of days or versions.
 fn number(element: &Element, name: &str) -> Outcome<Option<u32>> {
     let Some(text) = element.get(name) else { return Ok(None) };
     let number = text.parse::<i64>().map_err(|_| malformed(format!("{name} is no number.")))?;
@@ -132,7 +132,7 @@ impl Filter {
         }
     }
 
-    /// How many conditions it has.
+    /// Returns the number of conditions.
     fn count(&self) -> usize {
         let sizes = [self.larger_than, self.smaller_than].iter().flatten().count();
         self.tags.len() + sizes + usize::from(self.prefix.is_some())
@@ -286,7 +286,7 @@ impl Rule {
         xml.close();
     }
 
-    /// Uploads that were not completed go after so many days.
+    /// Creates a rule that aborts incomplete uploads after `days`.
     pub fn of_uploads(id: &str, days: u32) -> Rule {
         Rule {
             id: id.into(),
@@ -299,7 +299,7 @@ impl Rule {
         }
     }
 
-    /// What all keys that it is about begin with.
+    /// Returns the rule's key prefix.
     pub fn prefix(&self) -> &str {
         self.filter.prefix.as_deref().unwrap_or_default()
     }
@@ -308,7 +308,7 @@ impl Rule {
         self.on
     }
 
-    /// When an object goes, if nobody replaces it.
+    /// Returns when a current version expires, if the rule applies to it.
     fn end(&self, key: &str, head: &Head) -> Option<u64> {
         let end = match self.objects? {
             When::Days(days) => days_after(head.modified, days),
@@ -318,12 +318,12 @@ impl Rule {
         (!head.marker && self.filter.fits(key, head)).then_some(end)
     }
 
-    /// Whether an object, which was not replaced, goes now.
+    /// Returns whether a current version has expired.
     pub fn ends_object(&self, key: &str, head: &Head, now: u64) -> bool {
         self.end(key, head).is_some_and(|end| end <= now)
     }
 
-    /// The same of a delete marker, if there is nothing else of its object.
+    /// Returns whether a delete marker has expired, provided that it has no other versions.
     pub fn ends_marker(&self, key: &str, head: &Head, now: u64) -> bool {
         let due = match self.objects {
             Some(When::Days(days)) => is_past(head.modified, days, now),
@@ -333,31 +333,32 @@ impl Rule {
         due && head.marker && self.filter.fits(key, head)
     }
 
-    /// The same of a version that was replaced at a time, and after which so many old ones came.
+    /// Returns whether a noncurrent version has expired, given when it was replaced and the number
+    /// of newer noncurrent versions.
     pub fn ends_old(&self, key: &str, head: &Head, replaced: u64, newer: u32, now: u64) -> bool {
         let due = |(days, stay)| is_past(replaced, days, now) && newer >= stay;
         self.old.is_some_and(due) && self.filter.fits(key, head)
     }
 
-    /// The same of an upload that was not completed.
+    /// Returns whether an incomplete upload has expired.
     pub fn ends_upload(&self, key: &str, started: u64, now: u64) -> bool {
         self.uploads.is_some_and(|days| is_past(started, days, now))
             && key.starts_with(self.prefix())
     }
 }
 
-/// The midnight after so many days.
+/// Adds `days` and rounds up to midnight UTC.
 fn days_after(since: u64, days: u32) -> u64 {
     let end = since.saturating_add(u64::from(days) * DAY_MS);
     end.div_ceil(DAY_MS).saturating_mul(DAY_MS)
 }
 
-/// Whether so many days have gone since then, and the day in which they ended.
+/// Returns whether `days` have passed, rounded up to midnight UTC.
 fn is_past(since: u64, days: u32, now: u64) -> bool {
     days_after(since, days) <= now
 }
 
-/// Says in a header when the object that a request is about goes, and by which rule.
+/// Sets `x-amz-expiration` to the object's earliest expiry and its rule.
 pub async fn tell(call: &Call, head: &Head, headers: &mut HeaderMap) -> Outcome<()> {
     let rules = rules(&call.hub, &call.bucket).await?;
     let ends = rules.iter().filter(|rule| rule.on);
@@ -373,7 +374,7 @@ pub async fn tell(call: &Call, head: &Head, headers: &mut HeaderMap) -> Outcome<
     Ok(())
 }
 
-/// The rules of a bucket.
+/// Reads a bucket's lifecycle rules.
 pub async fn rules(hub: &Hub, bucket: &str) -> Outcome<Vec<Rule>> {
     Ok(settings::read(hub, bucket, SETTING).await?.unwrap_or_default())
 }

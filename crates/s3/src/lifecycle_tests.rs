@@ -1,4 +1,4 @@
-//! Rules come back as they were sent, and what is none is refused.
+//! Lifecycle rules round-trip unchanged, and invalid ones are rejected.
 
 use super::*;
 use crate::test_nodes::Nodes;

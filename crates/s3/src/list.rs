@@ -1,6 +1,7 @@
-//! Listings of objects.
+//! Object listings.
 //!
-//! **Invariant**: a page costs what it shows: at a common prefix the scan seeks behind it.
+//! **Invariant**: a page's cost is proportional to its size, because the scan seeks past each
+//! common prefix.
 
 use crate::error::{Outcome, Refused};
 use crate::keyspace::{self as keys, Fault, Head, Snapshot, after, end_of};
@@ -15,23 +16,23 @@ use http::Response;
 use serde::de::DeserializeOwned;
 use synod_http::Body;
 
-/// Entries of a page.
+/// The maximum number of entries per page.
 pub const PAGE_MAX: usize = 1_000;
 
-/// What a page shows.
+/// A listing entry.
 pub enum Entry<T> {
     One(String, T),
-    /// All whose keys begin so.
+    /// A common prefix.
     Prefix(String),
 }
 
 pub struct Page<T> {
     pub entries: Vec<Entry<T>>,
-    /// There is more behind the last entry.
+    /// Whether the listing is truncated.
     pub more: bool,
 }
 
-/// The next of the records whose keys begin with `root`, as a listing shows them.
+/// A listing scan over the records under the key prefix `root`.
 pub struct Scan {
     pub root: Vec<u8>,
     pub prefix: String,
@@ -40,16 +41,17 @@ pub struct Scan {
 }
 
 impl Scan {
-    /// What all begin with that have this in common.
+    /// Returns the keyspace key for an object name or prefix.
     fn of(&self, name: &str) -> Vec<u8> {
         [&self.root, name.as_bytes()].concat()
     }
 
-    /// Begins behind `start`, the last key or prefix of the page before, or where the client wants to begin.
+    /// Returns the first key after `start`, which is the previous page's last entry or the client's
+    /// marker.
     pub fn from(&self, start: &str) -> Vec<u8> {
         match common(start, &self.prefix, &self.delimiter) {
             _ if start < self.prefix.as_str() || start.is_empty() => self.of(&self.prefix),
-            // A prefix stands for all that begin so.
+            // Skip everything under a common prefix.
             Some(common) => end_of(&self.of(common)),
             None => after(&self.of(start)),
         }
@@ -65,7 +67,7 @@ impl Scan {
         let mut page = Page { entries: Vec::new(), more: false };
         let mut few = first_read(&self.delimiter);
         'pages: while from < end && most > 0 {
-            // One more than are shown says whether there is more.
+            // Read one extra to detect truncation.
             let wanted = few.min(most + 1 - page.entries.len());
             let pairs = now.page(&from, &end, wanted)?;
             let Some(last) = pairs.last() else { break };
@@ -76,7 +78,7 @@ impl Scan {
                     break 'pages;
                 }
                 let name = String::from_utf8_lossy(&pair.key[self.root.len()..]).into_owned();
-                // Behind a zero stands the id of an upload.
+                // An upload ID may follow a NUL.
                 let key = name.split('\0').next().unwrap_or_default();
                 if let Some(common) = common(key, &self.prefix, &self.delimiter) {
                     from = end_of(&self.of(common));
@@ -92,20 +94,20 @@ impl Scan {
     }
 }
 
-/// How many entries to read first: behind a common prefix there is often another one, and what was read with it is
-/// not shown.
+/// Returns the initial batch size. With a delimiter it is 1, since records read under a common
+/// prefix are wasted.
 pub fn first_read(delimiter: &str) -> usize {
     if delimiter.is_empty() { usize::MAX } else { 1 }
 }
 
-/// What a key has in common with others: up to the first delimiter behind the prefix.
+/// Returns a key's common prefix: up to and including the first delimiter after `prefix`.
 pub fn common<'a>(key: &'a str, prefix: &str, delimiter: &str) -> Option<&'a str> {
     let rest = key.strip_prefix(prefix).filter(|_| !delimiter.is_empty())?;
     let at = rest.find(delimiter)?;
     Some(&key[..prefix.len() + at + delimiter.len()])
 }
 
-/// Whether keys are to be shown encoded, as whoever cannot read all characters in XML wants them.
+/// Returns whether the client wants URL-encoded keys, since XML cannot carry all characters.
 pub fn in_url_encoding(call: &Call) -> Outcome<bool> {
     match call.query.get("encoding-type").unwrap_or_default() {
         "" => Ok(false),

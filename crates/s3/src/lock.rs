@@ -1,7 +1,7 @@
-//! Versions that nobody may remove for a time, or as long as somebody holds them.
+//! S3 Object Lock: retention periods and legal holds.
 //!
-//! **Invariant**: a lock is looked at in the change that would remove the version, so that none is
-//! passed over that was set meanwhile.
+//! **Invariant**: the transaction that deletes a version also checks its lock, so a concurrently
+//! set lock is never missed.
 
 use crate::error::{Outcome, Refused};
 use crate::history::{alter, need_version};
@@ -16,7 +16,7 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use hyper::body::Incoming;
 use synod_http::Body;
 
-/// S3's limits on a bucket's default.
+/// S3's limits on a bucket's default retention.
 const DAYS_MAX: u32 = 36_500;
 const YEARS_MAX: u32 = 100;
 pub const MODE: &str = "x-amz-object-lock-mode";
@@ -37,7 +37,7 @@ impl Mode {
 }
 
 impl Lock {
-    /// How long a version that is written now is kept, if nobody says otherwise.
+    /// Returns the default retention for a version written at `now`.
     pub fn of_new(&self, now: u64) -> Option<Retention> {
         let (mode, period) = self.default?;
         let until = match period {
@@ -56,7 +56,7 @@ fn read_hold(text: &str) -> Option<bool> {
     [true, false].into_iter().find(|hold| on(*hold) == text)
 }
 
-/// What the headers of a request want for a new object.
+/// Parses the Object Lock headers for a new object.
 pub fn of_headers(headers: &HeaderMap, bucket: &Bucket) -> Outcome<Kept> {
     let text = |name: &str| headers.get(name).map(|text| text.to_str().unwrap_or_default());
     let invalid = |message: String| Refused::bad("InvalidArgument", message);
@@ -92,7 +92,7 @@ fn need_lock(bucket: &Bucket) -> Outcome<()> {
     }
 }
 
-/// Says how a version is kept.
+/// Sets a version's Object Lock response headers.
 pub fn tell(headers: &mut HeaderMap, kept: &Kept) {
     if let Some(retention) = kept.retention {
         headers.insert(MODE, HeaderValue::from_static(retention.mode.text()));
@@ -105,7 +105,7 @@ pub fn tell(headers: &mut HeaderMap, kept: &Kept) {
     }
 }
 
-/// Whether a request may pass over what is kept in governance mode.
+/// Returns whether the request bypasses governance retention, which requires root.
 pub fn passes(call: &Call) -> Outcome<bool> {
     let asked = call.header("x-amz-bypass-governance-retention");
     let asked = asked.is_some_and(|text| text.eq_ignore_ascii_case("true"));
@@ -116,7 +116,7 @@ pub fn passes(call: &Call) -> Outcome<bool> {
     Ok(asked)
 }
 
-/// Refuses to remove a version that is kept.
+/// Rejects the deletion of a locked version.
 pub fn check(head: &Head, passes: bool, now: u64) -> Outcome<()> {
     let why = match head.kept {
         Kept { hold: Some(true), .. } => "while there is a legal hold on it".to_owned(),
@@ -218,7 +218,7 @@ pub async fn set_retention(
         let stays =
             |old: Retention| new.is_some_and(|n| n.mode == old.mode && n.until >= old.until);
         if head.kept.retention.is_some_and(|old| !stays(old)) {
-            // A shorter time, or another mode, is as if the old one were removed.
+            // Shortening the retention or changing its mode counts as removing it.
             let kept = Kept { hold: None, ..head.kept };
             check(&Head { kept, ..head.clone() }, passes, time::now())?;
         }

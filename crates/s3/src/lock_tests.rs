@@ -1,4 +1,4 @@
-//! What is kept stays, whoever wants it away.
+//! Locked versions cannot be deleted.
 
 use super::*;
 use crate::test_nodes::Nodes;
@@ -19,7 +19,7 @@ fn default(rule: &str) -> String {
     configuration(&format!("<Rule><DefaultRetention>{rule}</DefaultRetention></Rule>"))
 }
 
-/// The version that a put has made.
+/// Puts an object and returns its version ID.
 async fn put(nodes: &Nodes, path: &str, headers: &[(&str, &str)]) -> String {
     let (status, head, words) = nodes.told("PUT", path, headers, "data").await;
     assert_eq!(status, 200, "{words}");
@@ -55,7 +55,7 @@ async fn kept_versions_are_removed_by_nobody_before_their_time() {
             ("PUT", &retention, &until("COMPLIANCE", 3 * HOUR), 403, "AccessDenied"),
             ("PUT", &retention, "<Retention/>", 403, "AccessDenied"),
             ("DELETE", &one, "", 403, "is kept until"),
-            // That hides it, and removes nothing.
+            // This adds a delete marker and removes nothing.
             ("DELETE", "/locked/x", "", 204, ""),
             ("GET", &one, "", 200, "data"),
             (
@@ -79,7 +79,7 @@ async fn kept_versions_are_removed_by_nobody_before_their_time() {
     assert_eq!(nodes.told("DELETE", &one, &passes, "").await.0, 403);
     assert_eq!(nodes.told("PUT", &retention, &passes, "<Retention/>").await.0, 403);
 
-    // A hold keeps a version as long as it is there.
+    // A legal hold protects a version until it is lifted.
     let version = put(&nodes, "/locked/y", &[(HOLD, "ON")]).await;
     let one = format!("/locked/y?versionId={version}");
     assert_eq!(nodes.told("DELETE", &one, &passes, "").await.0, 403);
@@ -145,7 +145,7 @@ async fn a_bucket_has_a_default_for_new_versions() {
     let (_, head, _) = nodes.told("HEAD", "/b/y", &[], "").await;
     let until = head[UNTIL].to_str().ok().and_then(time::of_iso).expect("a time");
     assert!(until.abs_diff(time::now() + DAY_MS) < 60_000 && head[MODE] == "COMPLIANCE");
-    // What was there before is kept by nothing.
+    // Existing objects get no retention.
     let (_, head, _) = nodes.told("HEAD", "/b/x", &[], "").await;
     assert!(!head.contains_key(MODE));
     assert_eq!(nodes.told("PUT", "/other", &[], "").await.0, 200);

@@ -1,5 +1,5 @@
-//! Nodes that do not come back: one of the nodes finds out which, and the keyspace tells all. Whoever
-//! was only away says so when it is back.
+//! Detects permanently lost nodes. One node marks them in the keyspace, and a node that returns
+//! clears its own mark.
 
 use crate::hub::Hub;
 use crate::keyspace::{self as keys, Change, Fault, Node};
@@ -10,18 +10,18 @@ use synod_coord::prefix_range;
 use synod_coord::txn::{one, written_at};
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// A node that is silent for so long counts as lost: others make its copies.
+/// A node unreachable for this long is marked lost, and others rebuild its data.
 const LOST_AFTER: Duration = Duration::from_secs(600);
-/// A node that was removed from the cluster is forgotten after so long: one that joins may be known here
-/// before the cluster knows its name.
+/// The delay before a non-member is unregistered. A joining node may register before the cluster
+/// knows its name.
 const REMOVED_AFTER: Duration = Duration::from_secs(60);
 
-/// Since when nodes are silent, or no members.
+/// The time since which each node has been unreachable, or a non-member.
 #[derive(Default)]
 struct Since(BTreeMap<String, Instant>);
 
 impl Since {
-    /// Whether this has been so for that long.
+    /// Records the condition `so`, and returns whether it has held continuously for `long`.
     fn is_so_for(&mut self, node: &str, so: bool, long: Duration) -> bool {
         if !so {
             self.0.remove(node);
@@ -31,7 +31,7 @@ impl Since {
     }
 }
 
-/// Looks after them, until it is dropped.
+/// Checks for lost and removed nodes periodically until dropped.
 pub async fn watch(hub: Arc<Hub>) {
     let (mut silent, mut removed) = (Since::default(), Since::default());
     loop {
@@ -45,7 +45,7 @@ pub async fn watch(hub: Arc<Hub>) {
 async fn look(hub: &Hub, silent: &mut Since, removed: &mut Since) -> Result<(), Fault> {
     for (name, _) in hub.peers.registered().await?.into_iter().filter(|(name, _)| *name != hub.name)
     {
-        // One of an older version answers that it does not know the question.
+        // An older node rejects the status request, but still counts as reachable.
         let names = [name.clone()];
         let answers =
             hub.peers.status(&name, false).await.is_ok() || hub.peers.places(&names)[0].answers;

@@ -1,7 +1,7 @@
 //! MD5, which clients expect as an object's ETag.
 //!
-//! It is most of what a large upload costs, and each of its steps waits for the one before. So the sums of
-//! several uploads are computed beside one another, in the lanes of wide registers, by a thread of their own.
+//! MD5 dominates the cost of a large upload and is inherently serial. A dedicated thread therefore
+//! hashes several uploads at once in SIMD lanes.
 
 use crate::error::{Outcome, Refused};
 use bytes::{Buf, Bytes};
@@ -11,19 +11,19 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use synod_md5::{BLOCK, LANES, Level, Sum, add_many};
 use tokio::sync::oneshot;
 
-/// Less data are not worth to wake a thread.
+/// The minimum batch size that justifies waking the thread.
 const SOME: usize = 256 << 10;
 
-/// Data that go into a sum.
+/// A batch of data to hash.
 struct Job {
     sum: Sum,
     data: VecDeque<Bytes>,
     done: oneshot::Sender<Sum>,
 }
 
-/// The sum of data as they come.
+/// A streaming MD5 hasher.
 pub struct Md5 {
-    /// `None`: the thread has it.
+    /// `None` while the hashing thread has the state.
     sum: Option<Sum>,
     back: Option<oneshot::Receiver<Sum>>,
     waiting: VecDeque<Bytes>,
@@ -35,7 +35,7 @@ impl Md5 {
         Md5 { sum: Some(Sum::default()), back: None, waiting: VecDeque::new(), bytes: 0 }
     }
 
-    /// Takes more of the data, and waits if much was not summed up yet.
+    /// Appends data, and waits if the hashing thread is behind.
     pub async fn take(&mut self, data: &Bytes) -> Outcome<()> {
         self.waiting.push_back(data.clone());
         self.bytes += data.len();
@@ -45,7 +45,7 @@ impl Md5 {
         let (done, back) = oneshot::channel();
         let job = Job { sum: self.sum().await?, data: std::mem::take(&mut self.waiting), done };
         (self.back, self.bytes) = (Some(back), 0);
-        // If there is no thread, whoever waits for the sum is told.
+        // If the thread is gone, the next wait for the state reports the error.
         let _ = thread().send(job);
         Ok(())
     }
@@ -58,7 +58,7 @@ impl Md5 {
         sum.ok_or_else(|| Refused::internal("MD5 sums are not computed any more"))
     }
 
-    /// The sum of all that came.
+    /// Returns the digest.
     pub async fn finish(mut self) -> Outcome<[u8; 16]> {
         let mut sum = self.sum().await?;
         self.waiting.iter().for_each(|data| sum.add(data));
@@ -66,7 +66,7 @@ impl Md5 {
     }
 }
 
-/// The thread that computes them, for the whole process.
+/// Returns the queue of the process-wide hashing thread.
 fn thread() -> &'static Sender<Job> {
     static THREAD: OnceLock<Sender<Job>> = OnceLock::new();
     THREAD.get_or_init(|| {
@@ -80,7 +80,7 @@ fn thread() -> &'static Sender<Job> {
 }
 
 impl Job {
-    /// Whole blocks that come next; none: all is done.
+    /// Returns the next run of whole blocks, or `None` when the job is done.
     fn blocks(&mut self) -> Option<Bytes> {
         loop {
             let piece = self.data.front_mut()?;
@@ -114,7 +114,7 @@ fn work(jobs: &Receiver<Job>) {
                     blocks.push(some);
                     next.push(job);
                 }
-                // Its upload may have been given up.
+                // The upload may have been aborted.
                 None => drop(job.done.send(job.sum)),
             }
         }
@@ -123,7 +123,7 @@ fn work(jobs: &Receiver<Job>) {
         if let ([job], [all]) = (&mut open[..], &blocks[..]) {
             job.sum.add(all);
         } else {
-            // Lanes that nobody needs do what the first does: some would be slower than all.
+            // Unused lanes duplicate the first, since using only some lanes would be slower.
             let lane = |at: usize| if at < blocks.len() { at } else { 0 };
             let data = std::array::from_fn(|at| blocks[lane(at)][..length].as_chunks().0);
             let mut sums: [Sum; LANES] = std::array::from_fn(|at| open[lane(at)].sum);

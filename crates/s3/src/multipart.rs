@@ -1,4 +1,4 @@
-//! Uploads in parts. Each part is a blob of its own; completing an upload moves no data.
+//! Multipart uploads. Each part is its own blob, so completion moves no data.
 
 use crate::access;
 use crate::blob_id::{BlobId, hex};
@@ -26,16 +26,16 @@ use synod_coord::prefix_range;
 use synod_coord::txn::{is_there, one, written_at};
 use synod_http::Body;
 
-/// S3's limits: the number of parts, and the size of all but the last.
+/// S3's limits: the maximum number of parts, and the minimum size of all but the last.
 pub const PARTS_MAX: u32 = 10_000;
 const PART_MIN: u64 = 5 << 20;
-/// The list of parts with their tags and checksums.
+/// The size limit of a completion request, which lists ETags and checksums.
 const COMPLETE_MAX: usize = 8 << 20;
 const PAGE: usize = 1_000;
-/// Each failure means that the same part was sent twice at once.
+/// The retry limit for concurrent uploads of the same part.
 const TRIES_MAX: usize = 20;
 
-/// How clients name a checksum of the whole object, or of its parts' checksums.
+/// Returns the S3 name of the checksum type.
 fn whole_name(whole: bool) -> &'static str {
     if whole { "FULL_OBJECT" } else { "COMPOSITE" }
 }
@@ -86,7 +86,7 @@ pub async fn create(call: &Call) -> Outcome<Response<Body>> {
     Ok(answer)
 }
 
-/// The upload that a request is for, and the part's number.
+/// Returns the request's part number and upload.
 pub async fn find_upload(call: &Call) -> Outcome<(u32, Upload)> {
     let text = call.query.get("partNumber").unwrap_or_default();
     let number = text.parse().ok().filter(|number| (1..=PARTS_MAX).contains(number));
@@ -130,7 +130,7 @@ pub async fn part(call: &Call, body: Incoming, checked: Checked) -> Outcome<Resp
     Ok(response)
 }
 
-/// Notes a part that was written; one with the same number before it goes.
+/// Records an uploaded part, replacing any earlier part with the same number.
 pub async fn record(
     call: &Call,
     number: u32,
@@ -171,7 +171,7 @@ pub async fn record(
     Err(Refused::no_upload(id(call)))
 }
 
-/// All parts that were sent, by number.
+/// Returns all uploaded parts by number.
 pub async fn all_parts(hub: &Hub, id: &str) -> Outcome<BTreeMap<u32, Part>> {
     let prefix = keys::parts(id);
     let (mut from, end) = (prefix.clone(), keys::end_of(&prefix));
@@ -189,7 +189,8 @@ pub async fn all_parts(hub: &Hub, id: &str) -> Outcome<BTreeMap<u32, Part>> {
     }
 }
 
-/// Checks the client's list against what was sent; gives the parts that make the object.
+/// Validates the client's part list against the uploaded parts, and returns those that form the
+/// object.
 fn chosen(request: &Element, sent: &mut BTreeMap<u32, Part>) -> Outcome<Vec<Part>> {
     let listed: Vec<_> = request.children.iter().filter(|child| child.name == "Part").collect();
     if listed.is_empty() {
@@ -224,7 +225,7 @@ fn chosen(request: &Element, sent: &mut BTreeMap<u32, Part>) -> Outcome<Vec<Part
     Ok(parts)
 }
 
-/// The checksum of an object from those of its parts.
+/// Computes an object's checksum from those of its parts.
 fn combined(parts: &[Part], kind: Kind, whole: bool) -> Option<String> {
     let sums = parts.iter().map(|part| sums::decode(part.sums.get(&kind)?));
     let sums = sums.collect::<Option<Vec<_>>>()?;
@@ -237,8 +238,8 @@ fn combined(parts: &[Part], kind: Kind, whole: bool) -> Option<String> {
     Some(sums::encode(&sum))
 }
 
-/// Compares the checksum that a client says the object has. What cannot be computed is refused: the
-/// client relies on it.
+/// Verifies the object checksum that the client claims. An unverifiable checksum is rejected, since
+/// the client relies on the check.
 fn check(parts: &[Part], kind: Kind, text: &str, made: Option<(Kind, bool)>) -> Outcome<()> {
     let whole = match made {
         Some((of, whole)) if of == kind => whole,
@@ -252,7 +253,7 @@ fn check(parts: &[Part], kind: Kind, text: &str, made: Option<(Kind, bool)>) -> 
         );
         return Err(Refused::bad("InvalidRequest", message));
     };
-    // The number of parts may be left out.
+    // The part count suffix is optional.
     if sum != text && sum.split_once('-').is_none_or(|(sum, _)| sum != text) {
         let message = format!("The object's {} is {sum}, not {text}.", kind.name());
         return Err(Refused::bad("BadDigest", message));
@@ -270,7 +271,7 @@ pub async fn complete(call: &Call, body: Incoming, checked: Checked) -> Outcome<
     let request = xml::read(&body, "CompleteMultipartUpload")?;
     let upload = match need_upload(call).await {
         Err(refused) if refused.code == "NoSuchUpload" => {
-            // Who did not hear the answer asks again.
+            // A client that lost the response retries, so completion is idempotent.
             return match find(&call.hub, &call.bucket, &call.key).await? {
                 Some((head, _)) if head.upload == id(call) => {
                     let version =
@@ -317,7 +318,7 @@ pub async fn complete(call: &Call, body: Incoming, checked: Checked) -> Outcome<
     Ok(completed(call, &head, &done))
 }
 
-/// The object that these parts make.
+/// Builds the metadata of the object that these parts form.
 pub fn joined(parts: &[Part]) -> Head {
     let digests: Vec<u8> = parts.iter().flat_map(|part| unhex(&part.etag)).collect();
     Head {
@@ -329,7 +330,7 @@ pub fn joined(parts: &[Part]) -> Head {
     }
 }
 
-/// What the end of an upload takes. These of its parts no object has.
+/// Returns the change that ends an upload and moves its `unused` parts to the trash.
 pub fn ended<'a>(upload: Vec<u8>, id: &str, unused: impl Iterator<Item = &'a Part>) -> Change {
     let mut change = Change::default();
     change.conditions.push(is_there(upload.clone()));
@@ -366,7 +367,7 @@ pub async fn abort(call: &Call) -> Outcome<Response<Body>> {
     }
 }
 
-/// Removes an upload with its parts; whether it was there.
+/// Removes an upload and its parts, and returns whether it existed.
 pub async fn abort_upload(hub: &Hub, (bucket, key): (&str, &str), id: &str) -> Outcome<bool> {
     let sent = all_parts(hub, id).await?;
     let change = ended(keys::upload(bucket, key, id), id, sent.values());
@@ -425,7 +426,7 @@ pub async fn list(call: &Call) -> Outcome<Response<Body>> {
         (key, id) if !key.is_empty() && !id.is_empty() => {
             scan.from("").max(keys::after(&keys::upload(&call.bucket, key, id)))
         }
-        // Behind all uploads of that key.
+        // Start after all uploads of that key.
         (key, _) => scan.from(key).max(match key {
             "" => Vec::new(),
             key => keys::upload(&call.bucket, key, "\u{7f}"),

@@ -22,19 +22,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use synod_http::Body;
 
-/// S3's limit on what is sent at once; larger objects come in parts.
+/// S3's size limit for a single request. Larger objects need a multipart upload.
 pub const PUT_MAX: u64 = 5 << 30;
-/// S3's limit on the names and values of a user's metadata.
+/// S3's size limit for user metadata names and values.
 const METADATA_MAX: usize = 2 << 10;
 const METADATA: &str = "x-amz-meta-";
-/// Headers that come back as they were given.
+/// Headers that are stored and returned verbatim.
 const KEPT: [HeaderName; 5] =
     [CACHE_CONTROL, CONTENT_DISPOSITION, CONTENT_LANGUAGE, CONTENT_TYPE, EXPIRES];
-/// What a client may ask for and would have to rely on.
+/// Unsupported headers that must be rejected, because clients would rely on their effect.
 const NOT_BUILT: [&str; 3] =
     ["x-amz-server-side-encryption", "x-amz-website-redirect-location", "x-amz-write-offset-bytes"];
 
-/// Refuses what a new object is to have and cannot.
+/// Rejects unsupported features for a new object.
 pub fn refuse_unknown(headers: &HeaderMap) -> Outcome<()> {
     let mut names = headers.keys().map(HeaderName::as_str);
     if let Some(name) = names.find(|name| NOT_BUILT.iter().any(|known| name.starts_with(known))) {
@@ -48,7 +48,7 @@ pub fn refuse_unknown(headers: &HeaderMap) -> Outcome<()> {
     Ok(())
 }
 
-/// The headers that an object keeps.
+/// Extracts the headers to store with an object.
 pub fn kept(headers: &HeaderMap) -> Outcome<BTreeMap<String, String>> {
     let (mut kept, mut metadata) = (BTreeMap::new(), 0);
     for (name, value) in headers {
@@ -62,7 +62,7 @@ pub fn kept(headers: &HeaderMap) -> Outcome<BTreeMap<String, String>> {
         })?;
         let mut text = text.to_owned();
         if is_encoding {
-            // That one is of the request, not of the object.
+            // `aws-chunked` describes the request, not the object.
             let codings = text.split(',').map(str::trim).filter(|coding| *coding != "aws-chunked");
             text = codings.collect::<Vec<_>>().join(",");
         }
@@ -71,7 +71,7 @@ pub fn kept(headers: &HeaderMap) -> Outcome<BTreeMap<String, String>> {
         }
         if !text.is_empty() || is_metadata {
             let value = kept.entry(name.as_str().to_owned()).or_insert_with(String::new);
-            // A header that came twice is one with both values.
+            // Join repeated headers with commas.
             value.push_str(if value.is_empty() { "" } else { "," });
             value.push_str(&text);
         }
@@ -83,7 +83,7 @@ pub fn kept(headers: &HeaderMap) -> Outcome<BTreeMap<String, String>> {
     Ok(kept)
 }
 
-/// Has the body of a request kept by enough nodes. An empty one takes no file.
+/// Writes a request body to a quorum of nodes. An empty body needs no blob.
 pub async fn store(call: &Call, mut payload: Payload) -> Outcome<(Option<Written>, Sums)> {
     let _place = call.hub.transfer()?;
     let received = async {
@@ -93,7 +93,7 @@ pub async fn store(call: &Call, mut payload: Payload) -> Outcome<(Option<Written
         }
         let (name, size) = ((&*call.bucket, &*call.key), payload.left());
         let begin = || Writer::begin(&call.hub, name, size);
-        // Whether a form has an empty file shows only when it comes.
+        // Without a known length, wait for data before creating a blob: a form's file may be empty.
         let mut writer = match payload.left() {
             None | Some(0) => None,
             Some(_) => Some(begin().await?),
@@ -109,7 +109,7 @@ pub async fn store(call: &Call, mut payload: Payload) -> Outcome<(Option<Written
     };
     match received.await {
         Ok(writer) => {
-            // Checked before any copy gets its name.
+            // Verify the checksums before any file is finalized.
             let sums = payload.finish().await?;
             let written = match writer {
                 Some(writer) => Some(writer.finish().await?),
@@ -124,7 +124,7 @@ pub async fn store(call: &Call, mut payload: Payload) -> Outcome<(Option<Written
     }
 }
 
-/// Makes the object of a blob that was written; if that is refused, the blob goes.
+/// Commits the object for a written blob, and discards the blob if the commit is rejected.
 pub async fn publish_written(
     hub: &Arc<Hub>,
     name: (&str, &str),
@@ -138,7 +138,7 @@ pub async fn publish_written(
         Ok(()) => publish(hub, name, Write::Put(head), conditions, &change).await,
         Err(refused) => Err(refused),
     };
-    // After a server's error the object may be there nevertheless.
+    // After a server error, the commit may still have succeeded.
     if let (Err(refused), Some(written)) = (&done, written)
         && refused.status.is_client_error()
     {
@@ -154,12 +154,12 @@ pub async fn put(call: &Call, body: Incoming, checked: Checked) -> Outcome<Respo
     let mut response = Response::new(Body::empty());
     tell_sums(response.headers_mut(), &head);
     tell_upload(response.headers_mut(), &done);
-    // The object is there, whether its end can be told or not.
+    // The write succeeded, even if the expiration header cannot be computed.
     drop(lifecycle::tell(call, &head, response.headers_mut()).await);
     Ok(response)
 }
 
-/// Makes an object of what comes. Its tags are in the headers if none are given.
+/// Stores a payload as an object. If `tags` is `None`, they come from the headers.
 pub async fn put_payload(
     call: &Call,
     mut payload: Payload,
@@ -167,7 +167,7 @@ pub async fn put_payload(
 ) -> Outcome<(Head, Done)> {
     let headers = &call.head.headers;
     let conditions = Conditions::of(headers, "");
-    // What can be refused is refused before the body is sent.
+    // Reject as much as possible before the client sends the body.
     let may = async {
         refuse_unknown(headers)?;
         let bucket = need_bucket(&call.hub, &call.bucket).await?;
@@ -200,21 +200,21 @@ pub async fn put_payload(
     Ok((head, done))
 }
 
-/// Sets a header to a text that can be one.
+/// Sets a header, unless the value is invalid.
 pub fn set(headers: &mut HeaderMap, name: impl IntoHeaderName, value: &str) {
     if let Ok(value) = HeaderValue::from_bytes(value.as_bytes()) {
         headers.insert(name, value);
     }
 }
 
-/// Which version an upload has made. As at Amazon, none is named while versioning is suspended.
+/// Sets an upload's version ID header. As in S3, it is omitted while versioning is suspended.
 pub fn tell_upload(headers: &mut HeaderMap, done: &Done) {
     if done.version.as_deref() != Some(crate::history::NULL) {
         tell_version(headers, done);
     }
 }
 
-/// Which version a write has made or removed.
+/// Sets the headers for the version that a write created or deleted.
 pub fn tell_version(headers: &mut HeaderMap, done: &Done) {
     if let Some(version) = &done.version {
         set(headers, "x-amz-version-id", version);
@@ -224,7 +224,7 @@ pub fn tell_version(headers: &mut HeaderMap, done: &Done) {
     }
 }
 
-/// The ETag and the checksums of an object.
+/// Sets an object's ETag and checksum headers.
 pub fn tell_sums(headers: &mut HeaderMap, head: &Head) {
     set(headers, ETAG, &format!("\"{}\"", head.etag));
     for (kind, sum) in &head.sums {
@@ -235,7 +235,7 @@ pub fn tell_sums(headers: &mut HeaderMap, head: &Head) {
     }
 }
 
-/// Which bytes a request is for: from one on and before another. `None`: all.
+/// Returns the requested half-open byte range, or `None` for the whole object.
 fn wanted(call: &Call, head: &Head) -> Outcome<Option<(u64, u64)>> {
     if let Some(number) = call.query.get("partNumber") {
         let number = number.parse::<usize>().ok().filter(|number| *number > 0);
@@ -251,7 +251,7 @@ fn wanted(call: &Call, head: &Head) -> Outcome<Option<(u64, u64)>> {
         let from = head.pieces[..number - 1].iter().map(|(_, size)| size).sum();
         return Ok(Some((from, from + size)));
     }
-    // Who has a part of another version wants all of this one.
+    // If `If-Range` does not match, return the whole object.
     let same = |tag: &str| tag.trim_matches('"') == head.etag;
     match (call.header("range"), call.header("if-range")) {
         (Some(text), tag) if tag.is_none_or(same) => range(text, head.size),
@@ -305,7 +305,7 @@ pub async fn get(call: &Call, with_body: bool) -> Outcome<Response<Body>> {
     if !head.tags.is_empty() {
         set(headers, "x-amz-tagging-count", &head.tags.len().to_string());
     }
-    // An object that came at once has none.
+    // Only multipart objects have a part count.
     if call.query.has("partNumber") && head.etag.contains('-') {
         set(headers, "x-amz-mp-parts-count", &head.pieces.len().to_string());
     }
@@ -317,14 +317,14 @@ pub async fn get(call: &Call, with_body: bool) -> Outcome<Response<Body>> {
     if with_body && from < to {
         let place = call.hub.transfer()?;
         let mut pieces = read::read(&call.hub, head.pieces, from, to, place);
-        // What cannot be read at all is an error, not a connection that is cut.
+        // If the first read fails, return an error response instead of aborting the connection.
         pieces.begin().await?;
         *response.body_mut() = Body::stream(pieces);
     }
     Ok(response)
 }
 
-/// DeleteObject. Who deletes what is not there has what he wants.
+/// DeleteObject. Deleting a missing object succeeds.
 pub async fn delete(call: &Call) -> Outcome<Response<Body>> {
     need_bucket(&call.hub, &call.bucket).await?;
     let conditions = Conditions::of_delete(&call.head.headers)?;

@@ -1,4 +1,4 @@
-//! Reading a blob that is kept in parts, from whichever of them are whole.
+//! Reads an erasure-coded blob from its intact shards.
 
 use crate::blob_id::BlobId;
 use crate::hub::Hub;
@@ -11,8 +11,7 @@ use crate::stripes::{Stripe, frame_length, part_size, restore};
 use std::collections::{BTreeMap, VecDeque};
 use synod_blob::Redundancy;
 
-/// The stripes of a blob, in order. A part that turns out to be damaged in the middle is replaced by
-/// another one.
+/// A sequential reader of a blob's stripes. It switches to another shard if one fails midway.
 pub struct Parts<'a> {
     hub: &'a Hub,
     blob: BlobId,
@@ -21,13 +20,13 @@ pub struct Parts<'a> {
     next: u64,
     to: u64,
     open: BTreeMap<usize, Source>,
-    /// Parts that were not tried yet, the best first.
+    /// Untried shards, best first.
     spare: VecDeque<usize>,
     why: Vec<String>,
 }
 
 impl<'a> Parts<'a> {
-    /// The stripes from one on and before another; without one part, for whoever makes that anew.
+    /// Creates a reader of stripes `next..to`. `without` excludes a shard that is being rebuilt.
     pub fn new(
         hub: &'a Hub,
         blob: BlobId,
@@ -39,18 +38,18 @@ impl<'a> Parts<'a> {
         let places = hub.peers.places(&record.nodes);
         let mut spare: Vec<usize> =
             (0..record.nodes.len()).filter(|part| Some(*part) != without).collect();
-        // Data need no computing.
+        // Prefer data shards, which need no decoding.
         spare.sort_by_key(|part| (!places[*part].answers, *part >= of.data, *part));
         let (open, why) = (BTreeMap::new(), Vec::new());
         Parts { hub, blob, record, of, next, to, open, spare: spare.into(), why }
     }
 
-    /// The next stripe: its data, or all of it.
+    /// Returns the next stripe's data frames, and its parity frames if `all` is set.
     pub async fn next(&mut self, all: bool) -> Result<Stripe, Stop> {
         let mut stripe: Stripe = vec![None; self.of.parts()];
         let (size, data, number) = (self.record.size, self.of.data, self.next);
         let length = move |part: usize| frame_length(size, data, part, number);
-        // At the end of the blob some parts have no frame: nothing is read of them.
+        // In the last stripe, some shards have no frame to read.
         let empty = (0..self.of.data).filter(|part| length(*part) == 0).count();
         while stripe.iter().flatten().count() + empty < self.of.data {
             let missing =
@@ -102,7 +101,7 @@ impl<'a> Parts<'a> {
     }
 }
 
-/// Makes this node's part from the others; gives its length.
+/// Rebuilds this node's shard from the others, and returns its length.
 pub async fn compute(
     hub: &Hub,
     blob: BlobId,

@@ -1,5 +1,4 @@
-//! The body of a request, as the store gets it: decoded, and checked against all that the client
-//! says of it.
+//! Decodes request bodies and verifies their declared lengths, checksums and signatures.
 
 use crate::blob_id::hex;
 use crate::chunks::Chunks;
@@ -18,25 +17,25 @@ use ring::digest::{self, SHA256};
 use std::time::Duration;
 use synod_http::PIECE_WITHIN;
 
-/// What is read of a body that is refused, and for how long: most clients look for the answer only
-/// when they have sent all.
+/// The limits for draining a rejected body. Most clients read the response only after sending
+/// everything.
 const PASSED_OVER_MAX: u64 = 64 << 20;
 const PASSED_OVER_FOR: Duration = Duration::from_secs(5);
 
-/// What stands around the data in a body.
+/// A body's framing.
 enum Around {
     Nothing,
     Chunks(Chunks),
-    /// A form, and the least and the most bytes that its file may have.
+    /// A form, with the minimum and maximum size of its file.
     Form(File, (u64, u64)),
-    /// Nothing, and where it ends shows only then.
+    /// No framing and no known length.
     Open,
 }
 
 /// A body that is being read.
 pub struct Payload {
     body: Incoming,
-    /// Bytes that are still to come, without the encoding; of a form, that may come.
+    /// The decoded bytes still expected. For a form or an unknown length, the bytes still allowed.
     left: u64,
     around: Around,
     sha256: Option<(digest::Context, String)>,
@@ -44,21 +43,21 @@ pub struct Payload {
     md5_claimed: Option<Vec<u8>>,
     claim: Claim,
     sums: Vec<Running>,
-    /// The client sends nothing more if it is refused before it is asked to go on.
+    /// Whether the client is waiting for `100 Continue`, and so sends nothing if rejected now.
     waits: bool,
     ended: bool,
 }
 
-/// What is known of a body when all of it came.
+/// The checksums of a complete body.
 pub struct Sums {
     /// For the ETag.
     pub md5: [u8; 16],
-    /// Those that the client sent or wanted.
+    /// The checksums that the client sent or requested.
     pub sums: Vec<(Kind, Vec<u8>)>,
 }
 
 impl Payload {
-    /// `wanted`: a checksum that is needed, whether the client sends it or not.
+    /// Wraps a request body. `wanted` is a checksum to compute even if the client does not send it.
     pub fn new(
         body: Incoming,
         headers: &HeaderMap,
@@ -99,7 +98,7 @@ impl Payload {
         Ok(Payload { body, left, around, sha256, md5, md5_claimed, claim, sums, waits, ended })
     }
 
-    /// A body that may come without a length, and has at most so many bytes.
+    /// Wraps a body of unknown length, limited to `most` bytes.
     pub fn open(body: Incoming, headers: &HeaderMap, most: u64, wanted: Option<Kind>) -> Payload {
         Payload {
             body,
@@ -115,8 +114,8 @@ impl Payload {
         }
     }
 
-    /// The file of a form whose fields have been read; the headers are from them. It must have a
-    /// length within these.
+    /// Wraps a form's file. `headers` come from the form's fields, and `length` is the allowed size
+    /// range.
     pub fn of_form(
         body: Incoming,
         headers: &HeaderMap,
@@ -142,12 +141,12 @@ impl Payload {
         })
     }
 
-    /// How many bytes are still to come; `None`: that shows at the end.
+    /// Returns the number of bytes remaining, if known.
     pub fn left(&self) -> Option<u64> {
         if matches!(self.around, Around::Form(..) | Around::Open) { None } else { Some(self.left) }
     }
 
-    /// The next bytes; `None`: all came.
+    /// Returns the next decoded chunk, or `None` at the end.
     pub async fn next(&mut self) -> Outcome<Option<Bytes>> {
         loop {
             let decoded = match &mut self.around {
@@ -187,7 +186,7 @@ impl Payload {
                     let message = format!("The connection ended within the body: {e}.");
                     return Err(Refused::bad("IncompleteBody", message));
                 }
-                // HTTP's own trailers say nothing here.
+                // Ignore HTTP trailers.
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
                         return Ok(Some(data));
@@ -217,7 +216,7 @@ impl Payload {
         Ok(data)
     }
 
-    /// Compares what came with what the client says of it.
+    /// Verifies the body against its declared length and checksums.
     pub async fn finish(self) -> Outcome<Sums> {
         if let Around::Form(file, (least, most)) = &self.around {
             file.finish()?;
@@ -271,7 +270,7 @@ impl Payload {
         Ok(Sums { md5, sums })
     }
 
-    /// All of it, if it has at most so many bytes.
+    /// Reads and verifies the whole body, which may have at most `most` bytes.
     pub async fn whole(mut self, most: usize) -> Outcome<Bytes> {
         if self.left > most as u64 {
             let message = format!("The request has more than {most} bytes.");
@@ -286,7 +285,7 @@ impl Payload {
         Ok(all.freeze())
     }
 
-    /// Reads on for a while, so that the client gets to the answer.
+    /// Drains the body within limits, so that the client gets to read the response.
     pub async fn pass_over(&mut self) {
         if !self.waits && !self.ended {
             pass_over(&mut self.body).await;
@@ -294,8 +293,7 @@ impl Payload {
     }
 }
 
-/// The same of the body of a request that was refused before it was looked at. `waits`: the client
-/// sends it only when it is asked to.
+/// Drains the unread body of a rejected request, unless the client `waits` for `100 Continue`.
 pub async fn refuse(waits: bool, mut body: Incoming) {
     if !waits {
         pass_over(&mut body).await;

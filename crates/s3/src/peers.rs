@@ -1,6 +1,6 @@
-//! Requests to the other nodes: copies are sent, read and removed.
+//! The client for node-to-node requests that send, read and delete blob files.
 //!
-//! **Invariant**: each request proves that its sender knows the cluster's secret, and never sends it.
+//! **Invariant**: each request proves knowledge of the cluster secret without sending it.
 
 use crate::blob_id::{BlobId, hex};
 use crate::dial::Dialler;
@@ -24,52 +24,51 @@ use std::time::{Duration, Instant};
 use synod_blob::Place;
 use synod_http::Body;
 
-/// Paths of the nodes' own requests; no bucket's name begins so.
+/// The path prefix of internal requests. No bucket name can match it.
 pub const OWN: &str = "/_synod/";
-/// The header with the proof.
+/// The header that carries the request's HMAC.
 pub const PROOF: &str = "x-synod-proof";
-/// How old a proof may be, s; clocks may differ by it.
+/// The maximum age of a proof in seconds, which is also the tolerated clock skew.
 const PROOF_WITHIN: u64 = 15 * 60;
-/// For the beginning of an answer, when all was sent.
+/// The timeout for the response headers.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-/// For an answer that takes reading a whole file, or all records.
+/// The timeout for requests that scan a whole file or all records.
 const SCAN_WITHIN: Duration = Duration::from_secs(300);
-/// Bytes of a page of quarantined files.
+/// The maximum size of a page of quarantined files, in bytes.
 const JSON_MAX: usize = 64 << 20;
-/// For what a node tells of itself.
+/// The timeout for status requests.
 const TOLD_WITHIN: Duration = Duration::from_secs(2);
-/// A node that did not answer is not asked first for so long.
+/// How long an unreachable node is deprioritized.
 const SILENT_FOR: Duration = Duration::from_secs(5);
-/// Shorter than the time after which a listener closes a connection that says nothing.
+/// The idle timeout of pooled connections, which is shorter than the server's.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// Nodes that are looked at.
+/// The maximum number of nodes listed.
 const NODES_MAX: usize = 1_000;
-/// What a node tells of itself, bytes.
+/// The maximum size of a status response, in bytes.
 const TOLD_MAX: usize = 64 << 10;
-/// Words of a refusal.
+/// The maximum size of an error message, in bytes.
 const WORDS_MAX: usize = 4 << 10;
 
-/// What shows that a request comes from a node of the cluster.
+/// Computes the timestamped HMAC that authenticates a node's request.
 pub fn proof(secret: &Secret, method: &Method, path: &str, seconds: u64) -> String {
     let text = format!("{method}\n{path}\n{seconds}");
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret.secret.as_bytes());
     format!("{seconds}.{}", hex(hmac::sign(&key, text.as_bytes()).as_ref()))
 }
 
-/// Whether a proof is right, and new.
+/// Returns whether a proof is valid and recent.
 pub fn is_proof(secret: &Secret, method: &Method, path: &str, given: &str) -> bool {
     let made = given.split_once('.').and_then(|(seconds, _)| seconds.parse::<u64>().ok());
     let Some(made) = made.filter(|made| made.abs_diff(time::now() / 1_000) <= PROOF_WITHIN) else {
         return false;
     };
-    // Both are hashed with a key that nobody outside knows, so that the time a comparison takes
-    // tells nothing.
+    // Compare HMACs of both values, so that timing reveals nothing.
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret.secret.as_bytes());
     let wanted = hmac::sign(&key, proof(secret, method, path, made).as_bytes());
     hmac::verify(&key, given.as_bytes(), wanted.as_ref()).is_ok()
 }
 
-/// The other nodes.
+/// A client for the other storage nodes.
 pub struct Peers {
     keys: Arc<dyn Keyspace>,
     client: Client<Dialler, Body>,
@@ -83,14 +82,15 @@ impl Peers {
         Peers { keys, client, silent: Mutex::default() }
     }
 
-    /// All nodes that keep copies, by name.
+    /// Returns all storage nodes, sorted by name.
     pub async fn nodes(&self) -> Result<Vec<(String, Node)>, Fault> {
         let mut nodes = self.registered().await?;
         nodes.retain(|(name, _)| self.keys.is_member(name));
         Ok(nodes)
     }
 
-    /// The same with nodes that were removed, or that belong to the cluster of a restored snapshot.
+    /// Returns all registered nodes, including removed ones and those from a restored snapshot's
+    /// cluster.
     pub async fn registered(&self) -> Result<Vec<(String, Node)>, Fault> {
         let prefix = keys::node("");
         let end = keys::end_of(&prefix);
@@ -99,14 +99,14 @@ impl Peers {
         pairs.iter().map(|pair| Ok((name(&pair.key), keys::decode(pair)?))).collect()
     }
 
-    /// Whether each of them answered when it was last asked.
+    /// Returns each node's last known reachability.
     pub fn places<'a>(&self, nodes: &'a [String]) -> Vec<Place<'a>> {
         let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
         silent.retain(|_, since| since.elapsed() < SILENT_FOR);
         nodes.iter().map(|node| Place { node, answers: !silent.contains_key(node) }).collect()
     }
 
-    /// A node does not answer.
+    /// Marks a node as unreachable.
     pub fn is_silent(&self, node: &str) {
         let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
         silent.insert(node.to_owned(), Instant::now());
@@ -119,7 +119,7 @@ impl Peers {
         keys::decode(&pair).map_err(|e| format!("{e:?}"))
     }
 
-    /// Asks a node; the answer is a success.
+    /// Sends a request to a node. Any status but 2xx is an error.
     async fn ask(
         &self,
         node: &str,
@@ -162,14 +162,14 @@ impl Peers {
         Err(format!("{} answers {status}: {}", to.url, words.trim()))
     }
 
-    /// Sends an image; the node has it on its disk when this is done.
+    /// Sends a blob file, and returns once it is durable on the node.
     pub async fn send(&self, node: &str, blob: BlobId, image: Pieces) -> Result<(), String> {
         let path = format!("blob/{blob}");
-        // How long it takes is up to the client; the writer gives up a node that stands still.
+        // No timeout: the client sets the pace, and the writer drops stalled nodes.
         self.ask(node, Method::PUT, &path, Body::stream(image), None).await.map(drop)
     }
 
-    /// Frames of a copy, or of this part, from one on and before another.
+    /// Fetches frames `from..to` of a replica or shard.
     pub async fn frames(
         &self,
         node: &str,
@@ -183,14 +183,14 @@ impl Peers {
         answer.map(Response::into_body)
     }
 
-    /// A whole image.
+    /// Fetches a whole blob file.
     pub async fn image(&self, node: &str, blob: BlobId) -> Result<Incoming, String> {
         let path = format!("image/{blob}");
         let answer = self.ask(node, Method::GET, &path, Body::empty(), Some(ANSWER_WITHIN)).await;
         answer.map(Response::into_body)
     }
 
-    /// What a node has of a blob, or of this part, when it reads all of it, in its words.
+    /// Has a node verify every byte of a replica or shard, and returns its text response.
     pub async fn check(
         &self,
         node: &str,
@@ -204,7 +204,7 @@ impl Peers {
         words.map(http_body_util::Collected::to_bytes).map_err(|e| e.to_string())
     }
 
-    /// What a node tells of its copies. `scrub`: it begins to read all of them.
+    /// Fetches a node's status. `scrub` also starts a scrub there.
     pub async fn status(&self, node: &str, scrub: bool) -> Result<Status, String> {
         let method = if scrub { Method::POST } else { Method::GET };
         let answer = self.ask(node, method, "status", Body::empty(), Some(TOLD_WITHIN)).await?;
@@ -214,13 +214,13 @@ impl Peers {
         serde_json::from_slice(&words).map_err(|e| e.to_string())
     }
 
-    /// Has a node take over what another one holds of a blob. It has it on its disk when this is done.
+    /// Has `node` copy a blob's file from node `from`, and returns once it is durable.
     pub async fn take_over(&self, node: &str, blob: BlobId, from: &str) -> Result<(), String> {
         let path = format!("take/{blob}");
         self.ask(node, Method::POST, &path, Body::from(from.to_owned()), None).await.map(drop)
     }
 
-    /// Whose the data of a file are, as it says itself.
+    /// Fetches the label of a node's blob file.
     pub async fn label(&self, node: &str, blob: BlobId) -> Result<Label, String> {
         let path = format!("label/{blob}");
         let answer = self.ask(node, Method::GET, &path, Body::empty(), Some(ANSWER_WITHIN)).await?;
@@ -243,7 +243,7 @@ impl Peers {
             .map_err(|e| e.to_string())
     }
 
-    /// A node's report on its file of a blob.
+    /// Fetches a node's report on its file of a blob.
     pub async fn report(
         &self,
         node: &str,
@@ -257,7 +257,7 @@ impl Peers {
         self.ask_json(node, (Method::GET, &path), Body::empty(), within).await
     }
 
-    /// A page of a node's quarantined files.
+    /// Fetches a page of a node's quarantined files.
     pub async fn quarantined(&self, node: &str, from: u8) -> Result<NodePage, String> {
         let path = format!("quarantine?from={from}");
         self.ask_json(node, (Method::GET, &path), Body::empty(), SCAN_WITHIN).await
@@ -269,7 +269,7 @@ impl Peers {
         self.ask_json(node, (Method::POST, "discard"), list.into(), SCAN_WITHIN).await
     }
 
-    /// Has a node compare its files with the records soon.
+    /// Requests an early repair round on a node.
     pub async fn request_round(&self, node: &str) -> Result<(), String> {
         self.ask(node, Method::POST, "round", Body::empty(), Some(TOLD_WITHIN)).await.map(drop)
     }
@@ -281,7 +281,7 @@ impl Peers {
     }
 }
 
-/// An answer without more than a status and words.
+/// Builds a response from a status and a text body.
 pub fn words(status: StatusCode, words: impl Into<Bytes>) -> Response<Body> {
     let mut response = Response::new(Body::from(words));
     *response.status_mut() = status;

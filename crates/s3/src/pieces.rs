@@ -1,4 +1,4 @@
-//! A body that is made while it is sent.
+//! Streaming HTTP bodies.
 
 use crate::error::Outcome;
 use bytes::Bytes;
@@ -9,25 +9,25 @@ use std::task::{Context, Poll, ready};
 use synod_http::BoxError;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 
-/// See the file's header.
+/// A body that is produced while it is sent.
 pub struct Pieces {
-    /// Sends the pieces, unless another task does.
+    /// The producer, unless it runs in another task.
     maker: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
-    /// It was looked at already.
+    /// The prefetched first chunk.
     first: Option<Bytes>,
     pieces: Receiver<Outcome<Bytes>>,
-    /// Bytes that are still to come, if that is known.
+    /// The remaining length in bytes, if known.
     left: Option<u64>,
 }
 
 impl Pieces {
-    /// What another task sends.
+    /// Creates a body that another task feeds.
     pub fn of(pieces: Receiver<Outcome<Bytes>>) -> Pieces {
         Pieces { maker: None, first: None, pieces, left: None }
     }
 
-    /// What `make` sends. It runs only while somebody waits for a piece, and where he does: so the processor
-    /// still has in its cache what is sent.
+    /// Creates a body that `make` feeds. The consumer polls `make` inline and on demand, so the
+    /// data is still in the CPU cache when it is sent.
     pub fn made<F: Future<Output = ()> + Send + 'static>(
         length: Option<u64>,
         make: impl FnOnce(Sender<Outcome<Bytes>>) -> F,
@@ -36,13 +36,13 @@ impl Pieces {
         Pieces { maker: Some(Box::pin(make(sender))), first: None, pieces, left: length }
     }
 
-    /// Waits for the first piece: if there is none for a reason, an answer can still say so.
+    /// Prefetches the first chunk, so that an early failure can still become an error response.
     pub async fn begin(&mut self) -> Outcome<()> {
         self.first = self.next().await.transpose()?;
         Ok(())
     }
 
-    /// The next piece; `None`: all came.
+    /// Returns the next chunk, or `None` at the end.
     pub async fn next(&mut self) -> Option<Outcome<Bytes>> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
@@ -74,7 +74,7 @@ impl http_body::Body for Pieces {
                 self.left = left.map(|left| left.saturating_sub(data.len() as u64));
                 Some(Ok(Frame::data(data)))
             }
-            // The connection is cut: a short answer must not look like a whole one.
+            // Abort the connection: a truncated response must not look complete.
             (Some(Err(e)), _) => Some(Err(e.into())),
             (None, Some(1..)) => Some(Err("the body ended too early".into())),
             (None, _) => None,

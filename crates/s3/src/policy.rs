@@ -1,11 +1,11 @@
-//! What whoever signed a form lets others send with it.
+//! POST policies, which restrict what a signed form may upload.
 
 use crate::error::{Outcome, Refused};
 use crate::time;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// Fields that no condition has to name. Those that begin with `x-ignore-` are others.
+/// Fields that need no condition, in addition to those starting with `x-ignore-`.
 const FREE: [&str; 5] = ["awsaccesskeyid", "file", "policy", "signature", "x-amz-signature"];
 
 /// One condition on a form.
@@ -15,11 +15,11 @@ enum Rule {
     BeginsWith(String, String),
 }
 
-/// All of them.
+/// A parsed POST policy.
 #[derive(Debug)]
 pub struct Policy {
     rules: Vec<Rule>,
-    /// The least and the most bytes that the file may have.
+    /// The minimum and maximum file size in bytes.
     pub length: (u64, u64),
 }
 
@@ -28,7 +28,7 @@ fn malformed(why: impl Into<String>) -> Refused {
 }
 
 impl Policy {
-    /// Reads one that is good now (ms since 1970).
+    /// Parses a policy and checks that it has not expired at `now` (Unix ms).
     pub fn read(text: &[u8], now: u64) -> Outcome<Policy> {
         let all: Value = serde_json::from_slice(text).map_err(|e| malformed(e.to_string()))?;
         let until = all["expiration"].as_str().and_then(time::of_iso);
@@ -46,7 +46,7 @@ impl Policy {
         Ok(policy)
     }
 
-    /// `None`: it is no condition.
+    /// Adds a condition, or returns `None` if it is malformed.
     fn add(&mut self, condition: &Value) -> Option<()> {
         if let Some(pairs) = condition.as_object().filter(|pairs| !pairs.is_empty()) {
             for (name, value) in pairs {
@@ -60,7 +60,7 @@ impl Policy {
         if kind == "content-length-range" {
             let number = |value: &Value| value.as_u64().or_else(|| value.as_str()?.parse().ok());
             let (least, most) = (number(name)?, number(value)?);
-            // Of several, all must hold.
+            // Multiple ranges intersect.
             self.length = (self.length.0.max(least), self.length.1.min(most));
             return (least <= most).then_some(());
         }
@@ -74,7 +74,7 @@ impl Policy {
         Some(())
     }
 
-    /// Whether a form with these fields, named in lower case, may be sent.
+    /// Checks a form's fields, keyed by lowercase name, against the policy.
     pub fn check(&self, fields: &BTreeMap<String, String>) -> Outcome<()> {
         let field = |name: &str| fields.get(name).map_or("", String::as_str);
         for rule in &self.rules {

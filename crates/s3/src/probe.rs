@@ -1,4 +1,4 @@
-//! Asks nodes what they really have on disk, whatever the records say.
+//! Probes the files that nodes actually have on disk, regardless of the records.
 
 use crate::blob_id::BlobId;
 use crate::hub::Hub;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use synod_blob::{CopyState, Verdict, judge};
 
-/// How much of a file is checked.
+/// The thoroughness of a file check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Depth {
     /// Its header, footer and length.
@@ -29,17 +29,17 @@ pub struct FileReport {
     pub label: Option<Label>,
     /// Bytes of data; `None` if the file is missing or damaged.
     pub size: Option<u64>,
-    /// Whether no running upload can still refer to the blob.
+    /// Whether no upload in progress can still reference the blob.
     pub settled: bool,
 }
 
 impl FileReport {
-    /// The number of the part in the file; `None` for a whole copy.
+    /// Returns the file's shard index, or `None` for a full replica.
     pub fn part(&self) -> Option<usize> {
         self.label.as_ref()?.part.map(|[part, ..]| part)
     }
 
-    /// Whether the file is what the holder at this position of the record should have.
+    /// Returns whether the file is what the record expects of the holder at `position`.
     pub fn matches(&self, record: &Blob, position: usize) -> bool {
         let wanted = match record.data {
             1 => (None, Some(record.size)),
@@ -52,7 +52,7 @@ impl FileReport {
 impl Hub {
     /// Reports on this node's file.
     pub async fn report(&self, blob: BlobId, depth: Depth) -> io::Result<FileReport> {
-        // A file that could not be repaired may look whole from the outside.
+        // A file whose repair failed may still have a valid header and footer.
         let deep = depth == Depth::Content || self.work.lost_for(blob).is_some();
         let (store, node, settled) = (self.store.clone(), self.name.clone(), self.is_settled(blob));
         beside(move || {
@@ -87,7 +87,7 @@ impl Hub {
         }
     }
 
-    /// The state of what the holder at this position of the record should have.
+    /// Returns the state of the file of the record's holder at `position`.
     pub async fn holder_state(
         &self,
         (blob, record): (BlobId, &Blob),
@@ -105,13 +105,13 @@ impl Hub {
         }
     }
 
-    /// The record of a blob with its revision, as this node has it.
+    /// Reads a blob's record and its revision from the local replica.
     pub async fn blob_record(&self, blob: BlobId) -> Result<Option<(Blob, i64)>, Fault> {
         let pair = self.keys.get(keys::blob(blob)).await?;
         pair.map(|pair| Ok((keys::decode(&pair)?, pair.revision))).transpose()
     }
 
-    /// Whether a blob can be read. Stops asking holders once that is known.
+    /// Determines whether a blob is readable, probing only as many holders as necessary.
     pub async fn readability(&self, blob: BlobId, depth: Depth) -> Result<Readability, Fault> {
         let Some((record, _)) = self.blob_record(blob).await? else { return Ok(Readability::Lost) };
         let mut positions: Vec<usize> = (0..record.nodes.len()).collect();
@@ -129,7 +129,7 @@ impl Hub {
         })
     }
 
-    /// The same for all pieces of an object: the worst of them.
+    /// Returns the worst readability among an object's pieces.
     pub async fn object_readability(
         &self,
         head: &Head,
@@ -147,7 +147,7 @@ impl Hub {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Readability {
     Readable,
-    /// It depends on a node that does not answer.
+    /// The answer depends on an unreachable node.
     Unknown,
     Lost,
 }

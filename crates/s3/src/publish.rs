@@ -1,4 +1,4 @@
-//! How an object changes: in one transaction that knows what was there before.
+//! Commits object writes, each in one transaction that is conditional on the previous state.
 
 use crate::blob_id::BlobId;
 use crate::conditions::Conditions;
@@ -10,55 +10,55 @@ use crate::time;
 use http::StatusCode;
 use synod_coord::txn::{is_there, one, written_at};
 
-/// Each failure means that somebody else's write of the same object was made.
+/// The retry limit for conflicts. Each conflict means that another write of the object succeeded.
 const TRIES_MAX: usize = 200;
 
-/// What is to become of an object.
+/// A write to an object.
 #[derive(Clone, Copy)]
 pub enum Write<'a> {
-    /// From now on it is this.
+    /// Creates or overwrites the object.
     Put(&'a Head),
-    /// From now on there is none; where versions are kept, they stay.
+    /// Deletes the object. A versioned bucket keeps its versions.
     Delete,
-    /// One version goes for good.
+    /// Permanently deletes one version.
     Remove {
-        /// As clients name it.
+        /// The version ID.
         version: &'a str,
-        /// Also if it is kept in governance mode.
+        /// Whether to bypass governance retention.
         passes: bool,
     },
 }
 
-/// What a write has done.
+/// The result of a write.
 #[derive(Clone, Default, Debug)]
 pub struct Done {
-    /// The version that it made or removed, as clients name it. None: the bucket has none.
+    /// The ID of the version created or deleted, or `None` in an unversioned bucket.
     pub version: Option<String>,
-    /// That is a delete marker.
+    /// Whether that version is a delete marker.
     pub marker: bool,
 }
 
-/// An object with its revision, if it is there.
+/// Reads an object's metadata and revision, if it exists.
 pub async fn find(hub: &Hub, bucket: &str, key: &str) -> Outcome<Option<(Head, i64)>> {
     let pair = hub.keys.get(keys::object(bucket, key)).await?;
     let read = |pair: Pair| Ok((keys::decode(&pair)?, pair.revision));
     pair.map(read).transpose()
 }
 
-/// The bucket must be there. What is read after this is at least as recent as the request.
+/// Returns a bucket or fails, after a read barrier that makes later reads linearizable.
 pub async fn need_bucket(hub: &Hub, name: &str) -> Outcome<Bucket> {
     hub.keys.barrier().await?;
     find_bucket(hub, name).await.map(|(bucket, _)| bucket)
 }
 
-/// The bucket with its revision, as this node has it.
+/// Reads a bucket and its revision from the local replica.
 pub async fn find_bucket(hub: &Hub, name: &str) -> Outcome<(Bucket, i64)> {
     let pair = hub.keys.get(keys::bucket(name)).await?;
     let pair = pair.ok_or_else(|| Refused::no_bucket(name))?;
     Ok((keys::decode(&pair)?, pair.revision))
 }
 
-/// Notes blobs that no object names any more.
+/// Moves unreferenced blobs to the trash.
 pub fn discard(change: &mut Change, blobs: &[BlobId]) {
     if !blobs.is_empty() {
         let now = time::now();
@@ -66,13 +66,13 @@ pub fn discard(change: &mut Change, blobs: &[BlobId]) {
     }
 }
 
-/// The same of all pieces of an object.
+/// Moves all blobs of an object to the trash.
 pub fn discard_pieces(change: &mut Change, head: &Head) {
     discard(change, &head.pieces.iter().map(|(blob, _)| *blob).collect::<Vec<_>>());
 }
 
-/// Adds to `change` what a write takes, as things are now, and what must still hold when that is
-/// agreed on. If there is nothing to do, the change stays empty.
+/// Adds a write's operations to `change`, conditional on the current state. A no-op adds no
+/// operations.
 pub async fn prepare(
     hub: &Hub,
     (bucket, key): (&str, &str),
@@ -102,7 +102,7 @@ pub async fn prepare(
     Ok(Done::default())
 }
 
-/// Makes a write, if the conditions hold when that is agreed on. `more` is done with it.
+/// Commits a write atomically with `more`, if the preconditions hold at commit time.
 pub async fn publish(
     hub: &Hub,
     (bucket, key): (&str, &str),
@@ -119,7 +119,7 @@ pub async fn publish(
         if change.is_empty() || hub.keys.commit(change).await? {
             return Ok(done);
         }
-        // What `more` asks for may not hold any more.
+        // The conditions of `more` may no longer hold.
         for condition in &more.conditions {
             let key = &condition.range.key;
             if *condition == is_there(key.clone()) && hub.keys.get(key.to_vec()).await?.is_none() {

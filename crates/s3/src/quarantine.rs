@@ -1,7 +1,8 @@
-//! Files that no record refers to, and an operator's decisions on them.
+//! Quarantine: files that no record references, and the operator API for them.
 //!
-//! They come from a restore of an older snapshot, or from an upload whose node died before the commit.
-//! A quarantined file stays in its place, so a later restore of a newer snapshot finds it again.
+//! They result from restoring an older snapshot, or from an upload whose node died before the
+//! commit. A quarantined file stays in place, so a later restore of a newer snapshot finds it
+//! again.
 
 use crate::blob_id::BlobId;
 use crate::collect::{REMOVED_AT_ONCE, unavailable};
@@ -19,11 +20,11 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use synod_http::{Body, respond};
 
-/// A node ends its page of the list with the folder in which it reaches this many files.
+/// A node ends its page after the subdirectory in which it reaches this many files.
 const PAGE_FILES: usize = 2_000;
 /// Enough for the 10,000 parts of the largest upload.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
-/// Blobs that one request discards.
+/// The maximum number of blobs per discard request.
 pub const DISCARDED_MAX: usize = REMOVED_AT_ONCE;
 
 /// An operator's request: the body of `POST /?synod-quarantine`.
@@ -35,7 +36,7 @@ pub enum QuarantineRequest {
         /// 0, or the previous page's `next`.
         from: u8,
     },
-    /// Makes an object of blobs; the response is a [`crate::Recovered`].
+    /// Recovers an object from blobs; the response is a [`crate::Recovered`].
     Recover {
         /// The object's pieces, in order.
         blobs: Vec<BlobId>,
@@ -73,11 +74,11 @@ pub struct Quarantined {
 /// One page of the quarantined blobs of all nodes.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct QuarantinePage {
-    /// In no useful order.
+    /// The blobs, in no particular order.
     pub blobs: Vec<Quarantined>,
     /// Where the next page begins; `None` after the last one.
     pub next: Option<u8>,
-    /// The nodes that did not answer, each with the reason.
+    /// The unreachable nodes, each with its error.
     pub silent: BTreeMap<String, String>,
 }
 
@@ -88,7 +89,7 @@ pub struct NodePage {
     next: Option<u8>,
 }
 
-/// Answers an operator.
+/// Handles a quarantine request.
 pub async fn answer(call: &Call, body: Incoming) -> Outcome<Response<Body>> {
     let body = synod_http::whole(body, REQUEST_BYTES_MAX).await;
     call.who.need_root(&call.hub, "list, recover or discard quarantined files")?;
@@ -127,7 +128,7 @@ async fn list(hub: &Hub, from: u8) -> Outcome<QuarantinePage> {
     }
     hub.keys.barrier().await?;
     for (blob, files) in files {
-        // A node that was asked later may have written the record again.
+        // A node that was queried later may have restored the record.
         let is_quarantined = hub.blob_record(blob).await?.is_none();
         if is_quarantined && page.next.is_none_or(|next| blob.0[15] < next) {
             let label = label_of(&files);
@@ -145,7 +146,7 @@ async fn list(hub: &Hub, from: u8) -> Outcome<QuarantinePage> {
     Ok(page)
 }
 
-/// The first header that names an object. That of a rebuilt part may not.
+/// Returns the first label that names an object. A rebuilt shard's label may not.
 pub fn label_of(files: &[FileReport]) -> Option<&Label> {
     files.iter().filter_map(|file| file.label.as_ref()).find(|label| !label.bucket.is_empty())
 }
@@ -173,7 +174,7 @@ impl Hub {
         Ok(self.is_settled(blob) && self.keys.get(keys::blob(blob)).await?.is_none())
     }
 
-    /// Lists this node's quarantined files from this folder on.
+    /// Lists this node's quarantined files, starting at subdirectory `from`.
     pub async fn quarantined(&self, from: u8) -> Result<NodePage, Fault> {
         if from == 0 {
             // A file that an object refers to must not be offered for deletion, even if its record is gone.
@@ -195,7 +196,8 @@ impl Hub {
         Ok(NodePage { files, next: None })
     }
 
-    /// Deletes this node's files of those blobs that are quarantined, and returns their number.
+    /// Deletes the local files of the given blobs if they are quarantined, and returns their
+    /// number.
     pub async fn discard(&self, blobs: &[BlobId]) -> Result<u64, Fault> {
         self.keys.barrier().await?;
         let mut count = 0;

@@ -1,23 +1,23 @@
-//! Paths and parameters of requests.
+//! Percent-encoding and query strings.
 
 use crate::error::{Outcome, Refused};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
-/// What stays as it is in signatures and in listings (RFC 3986's unreserved characters).
+/// The characters to escape in signatures and listings: all but RFC 3986's unreserved ones.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 const IN_PATHS: &AsciiSet = &ENCODED.remove(b'/');
 
-/// For a parameter.
+/// Percent-encodes a query parameter.
 pub fn encode(text: &str) -> String {
     utf8_percent_encode(text, ENCODED).to_string()
 }
 
-/// For a path: slashes stay.
+/// Percent-encodes a path, preserving slashes.
 pub fn encode_path(text: &str) -> String {
     utf8_percent_encode(text, IN_PATHS).to_string()
 }
 
-/// What was encoded; it must be UTF-8.
+/// Decodes percent-encoded UTF-8.
 pub fn decode(text: &str) -> Outcome<String> {
     let decoded = percent_decode_str(text).decode_utf8();
     decoded.map(Into::into).map_err(|_| {
@@ -25,7 +25,7 @@ pub fn decode(text: &str) -> Outcome<String> {
     })
 }
 
-/// The parameters of a request, decoded, in their order.
+/// A request's decoded query parameters, in order.
 #[derive(Clone, Default, Debug)]
 pub struct Query(pub Vec<(String, String)>);
 
@@ -33,13 +33,13 @@ impl Query {
     pub fn read(text: &str) -> Outcome<Query> {
         let pairs = text.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            // A plus sign stands for a blank here, not in paths.
+            // `+` means a space in queries, but not in paths.
             Ok((decode(&name.replace('+', " "))?, decode(&value.replace('+', " "))?))
         });
         pairs.collect::<Outcome<_>>().map(Query)
     }
 
-    /// The value of a parameter.
+    /// Returns a parameter's first value.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
@@ -48,7 +48,7 @@ impl Query {
         self.get(name).is_some()
     }
 
-    /// A number up to `most`; a larger one stands for `most`.
+    /// Parses a numeric parameter that defaults to and is capped at `most`.
     pub fn number(&self, name: &str, most: usize) -> Outcome<usize> {
         let Some(text) = self.get(name).filter(|text| !text.is_empty()) else { return Ok(most) };
         let number = text.parse::<u64>().ok().filter(|number| *number <= i32::MAX as u64);

@@ -1,7 +1,7 @@
-//! Reading an object's bytes from whichever copies are whole.
+//! Reads object data from whichever replicas or shards are intact.
 //!
-//! **Invariant**: only data whose checksums are right go out. If a copy turns out to be damaged in the
-//! middle, the next one goes on at the same frame; if there is none, the reader gets an error.
+//! **Invariant**: only data with valid checksums is returned. If a replica fails midway, the read
+//! resumes at the same frame on the next one. If none is left, the reader gets an error.
 
 use crate::blob_id::BlobId;
 use crate::error::{Outcome, Refused};
@@ -17,8 +17,7 @@ use std::sync::Arc;
 use synod_blob::reading_order;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-/// The bytes from one on and before another of an object with these pieces. The place in the limit
-/// on transfers is given back at the end.
+/// Streams bytes `from..to` of an object. Releases the transfer permit `place` at the end.
 pub fn read(
     hub: &Arc<Hub>,
     pieces: Vec<(BlobId, u64)>,
@@ -29,7 +28,7 @@ pub fn read(
     read_with(hub, pieces, BTreeMap::new(), (from, to), place)
 }
 
-/// The same with the records of blobs that the keyspace does not have.
+/// Like [`read`], with extra blob records that are not in the keyspace.
 pub fn read_with(
     hub: &Arc<Hub>,
     pieces: Vec<(BlobId, u64)>,
@@ -53,7 +52,8 @@ pub fn read_with(
                     Err(Stop::Unwanted) => return,
                     Err(Stop::Missing(why) | Stop::Failed(why)) => {
                         tracing::error!(%blob, error = why, "no copy of an object's data can be read");
-                        // Behind the colon stand nodes and their files, which are nothing for clients.
+                        // The text after the colon names nodes and files, which clients must not
+                        // see.
                         let what = why.split(':').next().unwrap_or_default().trim_end_matches('.');
                         let told = format!("{what}; the log of the node has more.");
                         let _ = out.send(Err(Refused::internal(told))).await;
@@ -65,12 +65,12 @@ pub fn read_with(
     })
 }
 
-/// What is wanted of one blob, and how far it is.
+/// The range to read from one blob, and the progress.
 struct Part<'a> {
     hub: &'a Hub,
     blob: BlobId,
     size: u64,
-    /// The first byte that is wanted, and the first that is not.
+    /// The byte range is `first..last`.
     first: u64,
     last: u64,
     /// The next frame.
@@ -84,7 +84,7 @@ impl Part<'_> {
         if let Some((record, _)) = self.hub.blob_record(self.blob).await.map_err(failed)? {
             return Ok(record);
         }
-        // The next round finds out which of the two it is.
+        // The next repair round determines which case applies.
         self.hub.work.request_round();
         let why = "The object was deleted while it was read, or the record of its data is lost.";
         Err(Stop::Failed(why.into()))
@@ -121,7 +121,7 @@ impl Part<'_> {
         self.last.div_ceil(FRAME_DATA as u64)
     }
 
-    /// Gives what is wanted of a frame.
+    /// Sends the requested part of a frame.
     async fn give(&mut self, frame: &Bytes) -> Result<(), Stop> {
         let begin = self.next * FRAME_DATA as u64;
         let within = |byte: u64| byte.saturating_sub(begin).min(frame.len() as u64) as usize;

@@ -1,6 +1,6 @@
-//! Makes objects of quarantined files, from what their headers say.
+//! Recovers objects from quarantined files, using their headers.
 //!
-//! The files stay where they are: recovery verifies every byte, and then writes the records.
+//! The files stay in place: recovery verifies every byte and then writes the records.
 
 use crate::blob_id::{BlobId, hex};
 use crate::conditions::Conditions;
@@ -49,7 +49,7 @@ pub fn record_of(files: &[FileReport]) -> Option<Blob> {
         return Some(Blob { size: first.size?, nodes, data: 1, object: None });
     };
     let file_of = |part| intact.iter().find(|file| file.part() == Some(part));
-    // Older headers have no size. It is then known only if all data parts are there.
+    // Older headers have no size, which is then known only if all data shards exist.
     let size = label.size.or_else(|| (0..data).map(|part| file_of(part)?.size).sum())?;
     let holder = |part| file_of(part).map(|file| file.node.clone()).unwrap_or_default();
     let nodes: Vec<String> = (0..data + parity).map(holder).collect();
@@ -57,7 +57,7 @@ pub fn record_of(files: &[FileReport]) -> Option<Blob> {
     (found >= data).then_some(Blob { size, nodes, data, object: None })
 }
 
-/// Asks all nodes for a quarantined blob. Returns its record, bucket and key.
+/// Queries all nodes for a quarantined blob. Returns its record, bucket and key.
 async fn locate(hub: &Hub, nodes: &[String], blob: BlobId) -> Outcome<(Blob, (String, String))> {
     let mut files = Vec::new();
     for node in nodes {
@@ -72,7 +72,7 @@ async fn locate(hub: &Hub, nodes: &[String], blob: BlobId) -> Outcome<(Blob, (St
     found.ok_or_else(|| conflict(format!("Too few intact files of the blob {blob} were found.")))
 }
 
-/// Makes one object of these blobs, in this order.
+/// Recovers one object by concatenating these blobs.
 pub async fn recover(
     hub: &Arc<Hub>,
     blobs: &[BlobId],
@@ -122,7 +122,7 @@ pub async fn recover(
     let conditions = Conditions::of(&headers, "");
     publish(hub, (&bucket, &key), Write::Put(&head), &conditions, &change).await?;
     tracing::info!(key = ?format!("{bucket}/{key}"), bytes = head.size, "recovered an object");
-    // The holders make the missing copies, and count their quarantined files again.
+    // Have the holders rebuild missing replicas and recount their quarantined files.
     hub.work.request_round();
     for node in nodes.iter().filter(|node| **node != hub.name) {
         let _ = hub.peers.request_round(node).await;
@@ -143,7 +143,7 @@ async fn create_bucket(hub: &Hub, name: &str) -> Outcome<()> {
     Ok(())
 }
 
-/// What reading an object's data has shown.
+/// The result of reading an object's data.
 struct Content {
     etag: String,
     /// The SHA-256, only for the registry.
@@ -153,8 +153,8 @@ struct Content {
 }
 
 impl Content {
-    /// Returns the object's key and content type. The registry names layers only after their upload, and
-    /// tells manifests by their type.
+    /// Returns the object's key and content type. The registry names layers only after upload, and
+    /// recognizes manifests by content type.
     fn identify(&self, bucket: &str, key: String) -> (String, Option<&'static str>) {
         match self.digest.as_ref().filter(|_| bucket == registry::BUCKET) {
             None => (key, None),

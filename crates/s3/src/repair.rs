@@ -1,5 +1,5 @@
-//! What a node does by itself: it makes the copies that it should have and has not, and runs the
-//! garbage collection and the audit.
+//! A node's background work: repair of missing replicas and shards, garbage collection and the
+//! audit.
 
 use crate::blob_id::BlobId;
 use crate::collect::{Settled, tombstones};
@@ -16,33 +16,34 @@ use synod_blob::{Redundancy, Step, arrange, reading_order};
 use synod_coord::txn::{one, written_at};
 use tokio::sync::mpsc;
 
-/// How often a node looks for copies that were noted as missing.
+/// The poll interval of the repair queue.
 const NOTES_EVERY: Duration = Duration::from_secs(2);
-/// How often it compares all that it should have with its files, from its start on.
+/// The interval between full repair rounds. The first runs at startup.
 const ROUND_EVERY: Duration = Duration::from_secs(3_600);
-/// The same if some copies could not be made: their other holders may be starting.
+/// The retry delay after a round with failures, whose source nodes may still be starting.
 const ROUND_AGAIN: Duration = Duration::from_secs(15);
-/// How often one of the nodes empties the trash.
+/// The interval at which one node empties the trash.
 const TRASH_EVERY: Duration = Duration::from_secs(30);
-/// Who reads an object that was deleted may read on for so long, ms.
+/// How long deleted data is kept for reads in progress, in ms.
 const TRASH_KEPT: u64 = 3_600_000;
-/// A blob that no object names may still get its object until it is so old, ms.
+/// The maximum age at which an unreferenced blob may still be committed, in ms.
 pub const UNNAMED_MAX: u64 = 12 * 3_600_000;
-/// Copies are made no faster, so that clients and the journal find the disk free.
+/// The repair rate limit, which leaves disk bandwidth for clients and the journal.
 const REPAIR_BYTES_A_SECOND: u64 = 100 << 20;
-/// In so many hours every copy is read once: in 30 days.
+/// The background scrub period: every file is read once in 30 days.
 const HOURS_OF_A_SCRUB: u64 = 720;
 const HOUR_MS: u64 = 3_600_000;
 const PAGE: usize = 500;
 /// The pause between two audits is at least this many times as long as one audit.
 const AUDIT_PAUSE_FACTOR: u32 = 10;
-/// Lost copies that are looked at between other work.
+/// The number of failed repairs rechecked per loop iteration.
 const LOOKED_AT_ONCE: usize = 20;
 const TELL_EVERY: Duration = Duration::from_secs(10);
-/// A copy that could not be made for so long is tried again only in each round: its other holders are not just starting.
+/// A repair that has failed for this long is retried only in full rounds, since its source nodes
+/// are not merely starting.
 const LOST_AFTER: Duration = Duration::from_secs(600);
 
-/// Does all of it, for as long as the node runs.
+/// Runs the repair loop for the lifetime of the node.
 pub async fn run(hub: Arc<Hub>, mut damaged: mpsc::Receiver<BlobId>) {
     let read_until = time::now() / HOUR_MS - 1;
     let mut repair = Repair::new(hub, REPAIR_BYTES_A_SECOND, read_until);
@@ -55,7 +56,7 @@ pub async fn run(hub: Arc<Hub>, mut damaged: mpsc::Receiver<BlobId>) {
         if let Ok(room) = beside(move || store.room()).await {
             repair.hub.work.has_room(room);
         }
-        // Who is new gets a part of the copies, and those of who is lost are made elsewhere.
+        // Rebalance when a node joins or is lost.
         let nodes = repair.hub.peers.nodes().await.unwrap_or_else(|_| known.clone());
         if nodes != known {
             (known, next_round) = (nodes, Instant::now());
@@ -106,7 +107,7 @@ pub async fn run(hub: Arc<Hub>, mut damaged: mpsc::Receiver<BlobId>) {
     }
 }
 
-/// Empties the trash, until it is dropped.
+/// Empties the trash periodically until dropped.
 pub async fn empty(hub: Arc<Hub>) {
     loop {
         tokio::time::sleep(TRASH_EVERY).await;
@@ -116,20 +117,20 @@ pub async fn empty(hub: Arc<Hub>) {
     }
 }
 
-/// What is left to do of a blob.
+/// The outcome of repairing one blob.
 enum Mended {
-    /// It was whole, or is not to be here.
+    /// The file was intact or does not belong on this node.
     Whole,
-    /// So many bytes were copied.
+    /// This many bytes were rebuilt.
     Copied(u64),
 }
 
 struct Repair {
     hub: Arc<Hub>,
     pace: Pace,
-    /// The lost copy that was looked at last.
+    /// The cursor for rechecking failed repairs.
     looked_at: BlobId,
-    /// The copies of all hours until this one were read, hours since 1970.
+    /// The last hour that the background scrub has covered, in hours since 1970.
     read_until: u64,
 }
 
@@ -138,7 +139,7 @@ impl Repair {
         Repair { hub, pace: Pace::new(bytes_a_second), looked_at: BlobId([0; 16]), read_until }
     }
 
-    /// A copy that a reader found damaged. Whether it is whole now.
+    /// Repairs a file that a reader reported corrupt. Returns whether it is now intact.
     async fn told(&mut self, blob: BlobId) -> bool {
         match self.mend(blob, None, true).await {
             Ok(Mended::Whole) => {}
@@ -151,7 +152,7 @@ impl Repair {
         true
     }
 
-    /// Forgets lost copies of objects that were deleted or replaced, some at a time.
+    /// Forgets a batch of failed repairs whose objects were deleted or overwritten.
     async fn forget(&mut self) -> Result<(), Fault> {
         for blob in self.hub.work.some_lost(self.looked_at, LOOKED_AT_ONCE) {
             self.looked_at = blob;
@@ -167,7 +168,7 @@ impl Repair {
         Ok(())
     }
 
-    /// Makes the copies that were late or failed when their objects were written.
+    /// Processes the repair queue: replicas and shards that were late or failed at write time.
     async fn notes(&mut self) -> Result<(), Fault> {
         let prefix = keys::repairs(&self.hub.name);
         let notes = self.hub.keys.page(prefix.clone(), tombstones(&self.hub.name), PAGE).await?;
@@ -189,7 +190,7 @@ impl Repair {
         Ok(())
     }
 
-    /// How many copies should be here, so that everybody sees what is left to do.
+    /// Counts the files that this node should hold, for progress reporting.
     async fn count(&mut self) -> Result<(), Fault> {
         self.hub.keys.barrier().await?;
         let (mut from, end, mut wanted) = (keys::blobs(), keys::end_of(&keys::blobs()), 0);
@@ -206,8 +207,8 @@ impl Repair {
         Ok(())
     }
 
-    /// Makes every copy that should be here and is not, after adopting the files that are here already.
-    /// Whether nothing is left to do.
+    /// Runs a full round: adopts stray files, then rebuilds every missing one. Returns whether no
+    /// work remains.
     async fn round(&mut self) -> Result<bool, Fault> {
         let audit = self.hub.audit().await?;
         let decided = self.hub.survey().await?;
@@ -215,7 +216,7 @@ impl Repair {
         let (end, begun) = (keys::end_of(&keys::blobs()), Instant::now());
         let (mut from, mut told) = (keys::blobs(), Instant::now());
         let (mut copies, mut bytes, mut failed) = (0_u64, 0, 0_u64);
-        // A round takes a while, and the next one begins an hour later: no hour is left out.
+        // Rounds are more than an hour apart, so cover every hour since the last one.
         let hours = (self.read_until + 1, time::now() / HOUR_MS);
         let scrub = self.hub.work.scrub().runs();
         if scrub {
@@ -277,7 +278,7 @@ impl Repair {
         Ok(failed == 0 && decided)
     }
 
-    /// Gives a blob to other holders if nodes have come or gone. Of several nodes that do so at once, one does.
+    /// Rebalances a blob after nodes join or leave. If several nodes try concurrently, one wins.
     async fn arrange(
         &mut self,
         all: &[(String, Node)],
@@ -289,7 +290,7 @@ impl Repair {
         let there: Vec<String> =
             all.iter().filter(|(_, node)| !node.lost).map(|(name, _)| name.clone()).collect();
         let places = self.hub.peers.places(&there);
-        // The first holder that answers does it for the others.
+        // Only the first reachable holder rebalances.
         let order = reading_order(&blob.0, "", &places);
         let first = order.into_iter().find(|node| record.nodes.iter().any(|holder| holder == node));
         if first.is_some_and(|first| first != self.hub.name) {
@@ -321,7 +322,7 @@ impl Repair {
         Ok(if self.hub.keys.commit(change).await? { next } else { record })
     }
 
-    /// Makes the copy of a blob if it should be here and is not whole. `deep`: all of it is read.
+    /// Rebuilds the blob's local file if it is missing or corrupt. `deep` verifies every byte.
     async fn mend(
         &mut self,
         blob: BlobId,
@@ -371,7 +372,7 @@ impl Repair {
             _ => {}
         }
         if record.data > 1 {
-            // The file may be another part, which a restore has brought here.
+            // A restore may have put a different shard here.
             match self.hub.settle(blob).await.map_err(|e| format!("{e:?}"))? {
                 Settled::Adopted => return Ok(Mended::Whole),
                 Settled::Undecided => return Err("the file here is another part".into()),
@@ -407,10 +408,10 @@ impl Repair {
     }
 }
 
-/// Whether all of a copy is to be read in one of these hours: the first and the last.
+/// Returns whether the blob is due for scrubbing in the hours `first..=last`.
 fn is_due(blob: BlobId, (first, last): (u64, u64)) -> bool {
     let number = u64::from(u16::from_be_bytes([blob.0[14], blob.0[15]])) % HOURS_OF_A_SCRUB;
-    // Hours until its turn comes for the first time.
+    // Hours from `first` until the blob's next turn.
     let wait = (number + HOURS_OF_A_SCRUB - first % HOURS_OF_A_SCRUB) % HOURS_OF_A_SCRUB;
     first + wait <= last
 }

@@ -1,4 +1,4 @@
-//! What is lost comes back.
+//! Repair of lost and corrupt replicas and shards.
 
 use super::{HOURS_OF_A_SCRUB, is_due};
 use crate::blob_id::BlobId;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_coord::txn::one;
 
-/// All copies of a node.
+/// Returns all blob files of a node.
 pub fn copies(dir: &Path) -> Vec<PathBuf> {
     let folders = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let folders = folders.filter(|folder| folder.file_name() != "unfinished");
@@ -25,7 +25,7 @@ pub fn copies(dir: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Waits until each node tells of so many copies that cannot be made.
+/// Waits until each node reports `wanted` failed repairs.
 async fn until_lost(nodes: &Nodes, wanted: u64) {
     let begun = Instant::now();
     loop {
@@ -49,7 +49,7 @@ async fn damaged_and_deleted_copies_come_back() {
     until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.folder(n)).len() == 1)).await;
     let whole = std::fs::read(&copies(&nodes.folder("a"))[0]).expect("a copy");
 
-    // One copy is damaged in the middle, one is gone.
+    // One replica is corrupt in the middle, and one is missing.
     let (damaged, gone) =
         (copies(&nodes.folder("a"))[0].clone(), copies(&nodes.folder("b"))[0].clone());
     let mut bad = whole.clone();
@@ -71,16 +71,16 @@ async fn damaged_and_deleted_copies_come_back() {
         (StatusCode::OK, Bytes::new())
     );
 
-    // Without a whole copy there is an error, never fewer or other bytes.
+    // Without an intact replica, reads fail rather than return short or wrong data.
     for node in ["a", "b", "c"] {
         std::fs::write(&copies(&nodes.folder(node))[0], &bad[..800_000]).expect("damage");
     }
     let (status, words) = nodes.ask(0, Method::GET, "/b/large", &[], b"").await;
     let words = String::from_utf8_lossy(&words).into_owned();
     assert!(status == StatusCode::INTERNAL_SERVER_ERROR && words.contains("3 copies"), "{words}");
-    // Every node says that it lacks one, until nobody needs that any more.
+    // Every node reports the loss until no object needs the blob.
     until_lost(&nodes, 1).await;
-    // It can be replaced and deleted nevertheless.
+    // The object can still be overwritten and deleted.
     nodes.put("/b/large", b"new").await;
     until_lost(&nodes, 0).await;
     assert_eq!(nodes.ask(1, Method::GET, "/b/large", &[], b"").await.1, "new");
@@ -88,7 +88,7 @@ async fn damaged_and_deleted_copies_come_back() {
     assert_eq!(nodes.ask(2, Method::GET, "/b/large", &[], b"").await.0, StatusCode::NOT_FOUND);
 }
 
-/// Seven nodes keep large objects in parts: four of the six are enough.
+/// Seven nodes erasure-code large objects, and any four of the six shards suffice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_object_in_parts_outlives_two_of_them() {
     let names = ["a", "b", "c", "d", "e", "f", "g"];
@@ -103,7 +103,7 @@ async fn an_object_in_parts_outlives_two_of_them() {
         .collect();
     assert!(whole.iter().all(|(_, part)| part.len() < data.len() / 3), "a quarter each");
 
-    // One part is damaged in the middle, one is gone.
+    // One shard is corrupt in the middle, and one is missing.
     let mut bad = whole[0].1.clone();
     bad[300_000] ^= 1;
     std::fs::write(&whole[0].0, &bad).expect("damage");
@@ -116,7 +116,7 @@ async fn an_object_in_parts_outlives_two_of_them() {
     let (status, read) = nodes.ask(2, Method::GET, "/b/large", &range, b"").await;
     assert!(status == StatusCode::PARTIAL_CONTENT && read == data[65_530..=700_000]);
 
-    // Their nodes make them anew, as they were.
+    // The holders rebuild identical shards.
     for (path, part) in &whole {
         if !std::fs::read(path).is_ok_and(|now| now == *part) {
             let blob = path.file_name().and_then(|name| name.to_str()).expect("a name");
@@ -131,7 +131,7 @@ async fn an_object_in_parts_outlives_two_of_them() {
         |(path, part): &(PathBuf, Vec<u8>)| std::fs::read(path).is_ok_and(|now| now == *part);
     until("repair", || whole.iter().all(is_whole)).await;
 
-    // Three are too many: there is an error, never fewer or other bytes.
+    // Three lost shards are too many: reads fail rather than return short or wrong data.
     for (path, _) in &whole[..3] {
         std::fs::write(path, &bad[..200_000]).expect("damage");
     }
@@ -150,7 +150,7 @@ async fn deleted_and_replaced_data_is_removed_and_nothing_else() {
     assert_eq!(nodes.ask(0, Method::DELETE, "/b/gone", &[], b"").await.0, StatusCode::NO_CONTENT);
     until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.folder(n)).len() == 4)).await;
 
-    // A node of its own does what one of the three does later.
+    // An extra node empties the trash now, instead of waiting for the background task.
     let store = Store::open(&nodes.folder("d")).expect("a store");
     let (hub, _damaged) = Hub::new("d", nodes.keys.clone(), crate::dial::Dialler(None), store);
     hub.empty_trash(time::now() - 60_000).await.expect("nothing is so old");
@@ -185,7 +185,7 @@ async fn of_many_that_want_to_make_an_object_one_does() {
 async fn a_write_needs_two_nodes_and_the_third_catches_up() {
     let mut nodes = Nodes::start().await;
     nodes.serving[2].close();
-    // Its address is there, and nobody answers.
+    // The node is registered but unreachable.
     let nobody = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}", nobody.local_addr().expect("an address"));
     drop(nobody);
@@ -225,7 +225,7 @@ async fn what_was_written_with_fewer_nodes_gets_more_copies() {
     let mut nodes = Nodes::start().await;
     nodes.put("/b/x", b"data").await;
     until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.folder(n)).len() == 1)).await;
-    // As if there had been one node only.
+    // Simulate a blob written by a single-node cluster.
     let blob = copies(&nodes.folder("a"))[0].file_name().expect("a name").to_owned();
     let blob: BlobId = blob.to_string_lossy().parse().expect("an id");
     let mut change = Change::default();
@@ -244,12 +244,12 @@ async fn what_was_written_with_fewer_nodes_gets_more_copies() {
     .await;
 }
 
-/// The files of all these nodes, by node.
+/// Returns the number of files on each node.
 fn spread(nodes: &Nodes, names: &[&str]) -> Vec<usize> {
     names.iter().map(|name| copies(&nodes.folder(name)).len()).collect()
 }
 
-/// A node leaves for good, and another one joins.
+/// One node leaves permanently, and another joins.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn objects_move_when_nodes_come_and_go() {
     let names = ["a", "b", "c", "d", "e", "f", "g", "h"];
@@ -294,7 +294,7 @@ async fn who_does_not_know_the_secrets_gets_nothing() {
     assert!(String::from_utf8_lossy(&words).contains("SignatureDoesNotMatch"));
 }
 
-/// Rounds begin more than an hour after one another.
+/// Rounds start more than an hour apart.
 #[test]
 fn each_copy_has_its_turn_within_a_month() {
     for low in [0_u16, 7, 719, 720, u16::MAX] {

@@ -1,4 +1,4 @@
-//! Which operation a request is, and whether its sender may ask for it.
+//! Routes, authenticates and authorizes S3 requests.
 
 use crate::blob_id::{hex, random};
 use crate::error::{Outcome, Refused};
@@ -25,8 +25,8 @@ use synod_http::{Body, Caller, Request};
 
 const KEY_BYTES_MAX: usize = 1_024;
 
-/// Parameters that make another operation of a request. Those that are not built must be refused: to
-/// pass them over would do something else than was asked for.
+/// Subresource parameters that select an operation. Unimplemented ones must be rejected, since
+/// ignoring them would run a different operation.
 const OPERATIONS: [&str; 51] = [
     "abac",
     "accelerate",
@@ -81,16 +81,16 @@ const OPERATIONS: [&str; 51] = [
     "website",
 ];
 
-/// Parameters that only say more of a write, beside those that begin with `x-`.
+/// Parameters that only qualify a write, in addition to those starting with `x-`.
 const OF_WRITES: [&str; 5] = ["AWSAccessKeyId", "Expires", "partNumber", "Signature", "versionId"];
 
-/// Whether a parameter makes another operation of a request.
+/// Returns whether a parameter selects an operation.
 pub fn is_operation(name: &str) -> bool {
     OPERATIONS.contains(&name)
 }
 
-/// The parameter that makes another operation of a request. A write with one that nobody knows here is
-/// perhaps younger than this list.
+/// Returns the parameter that selects the operation, or `""`. On a write, an unknown parameter
+/// counts too, since it may be a newer S3 operation.
 pub fn operation_in<'q>(method: &Method, query: &'q Query) -> &'q str {
     let writes = method != Method::GET && method != Method::HEAD;
     let says_more = |name: &str| {
@@ -101,7 +101,7 @@ pub fn operation_in<'q>(method: &Method, query: &'q Query) -> &'q str {
     operations.min_by_key(|name| (OPERATIONS.contains(name), *name)).unwrap_or_default()
 }
 
-/// A request whose signature is right.
+/// An authenticated request.
 pub struct Call {
     pub hub: Arc<Hub>,
     pub head: Parts,
@@ -112,12 +112,12 @@ pub struct Call {
 }
 
 impl Call {
-    /// A header's text.
+    /// Returns a header's value as text.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.head.headers.get(name)?.to_str().ok()
     }
 
-    /// The address at which the request came, up to the path.
+    /// Returns the scheme and host that the request was sent to.
     pub fn origin(&self) -> String {
         let encrypted = self.head.extensions.get::<Caller>().is_some_and(|caller| caller.encrypted);
         let host = self.header("host").or(self.head.uri.authority().map(|host| host.as_str()));
@@ -125,13 +125,13 @@ impl Call {
         format!("{scheme}://{}", host.unwrap_or_default())
     }
 
-    /// The version that it is about; `None`: the newest.
+    /// Returns the requested version ID, or `None` for the latest.
     pub fn version(&self) -> Option<&str> {
         self.query.get("versionId").filter(|id| !id.is_empty())
     }
 }
 
-/// Answers a client, or another node.
+/// Handles a request from a client or another node.
 pub async fn answer(hub: Arc<Hub>, mut request: Request) -> Response<Body> {
     let path = request.uri().path().to_owned();
     if path.starts_with(OWN) {
@@ -162,8 +162,8 @@ pub async fn answer(hub: Arc<Hub>, mut request: Request) -> Response<Body> {
             }
         }
     };
-    // A client that waits to be asked for the body and gets the answer instead may have begun to send
-    // it. And botocore waits for ever for its next answer on such a connection.
+    // A client that gets a final response instead of `100 Continue` may have started sending the
+    // body. Botocore also hangs on the next response on such a connection.
     if waits && (is_empty || !response.status().is_success()) {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
@@ -305,7 +305,7 @@ async fn unknown(call: &Call, what: &str, named: &str, body: Incoming) -> Outcom
     Err(Refused::not_built(&format!("the operation {method} on {what}{named}")))
 }
 
-/// Checks who has signed a request, and finds out what it is about and whether he may ask for it.
+/// Parses, authenticates and authorizes a request.
 async fn admit(hub: Arc<Hub>, mut head: Parts) -> Outcome<(Call, Checked)> {
     let query = Query::read(head.uri.query().unwrap_or_default())?;
     let (bucket, key) = name_of(head.uri.path())?;
@@ -330,9 +330,9 @@ async fn admit(hub: Arc<Hub>, mut head: Parts) -> Outcome<(Call, Checked)> {
     Ok((access::admit(Call { hub, head, query, bucket, key, who }).await?, checked))
 }
 
-/// The bucket and the key that a path names; both may be empty.
+/// Splits a path into bucket and key, either of which may be empty.
 pub fn name_of(path: &str) -> Outcome<(String, String)> {
-    // Nothing else is taken off a path: `//`, `..` and a slash at the end are parts of keys.
+    // No normalization: `//`, `..` and a trailing slash are part of the key.
     let path = decode(path)?;
     let path = path.strip_prefix('/').unwrap_or(&path);
     let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
@@ -343,7 +343,7 @@ pub fn name_of(path: &str) -> Outcome<(String, String)> {
     Ok((bucket.to_owned(), key.to_owned()))
 }
 
-/// Whether an object can have this key.
+/// Validates an object key.
 pub fn check_key(key: &str) -> Outcome<()> {
     if key.len() > KEY_BYTES_MAX {
         let message = format!("The key has {} bytes, more than {KEY_BYTES_MAX}.", key.len());
@@ -355,7 +355,7 @@ pub fn check_key(key: &str) -> Outcome<()> {
     Ok(())
 }
 
-/// An answer with a document.
+/// Builds an XML response.
 pub fn xml_answer(xml: Xml) -> Response<Body> {
     let mut response = Response::new(Body::from(xml.finish()));
     let kind = HeaderValue::from_static("application/xml");

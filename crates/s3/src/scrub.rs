@@ -1,5 +1,4 @@
-//! A check of all copies that somebody asks for: every byte is read, and what is missing or damaged is
-//! made again.
+//! On-demand scrub: verifies every byte, and rebuilds missing or corrupt files.
 
 use crate::blob_id::BlobId;
 use crate::error::{Outcome, Refused};
@@ -15,43 +14,43 @@ use http::{Method, Response};
 use serde::{Deserialize, Serialize};
 use synod_http::Body;
 
-/// Copies that cannot be made and are named.
+/// The maximum number of failures reported by name.
 const TOLD_MAX: usize = 10;
-/// Versions of an object that are looked at together.
+/// Object versions per read.
 const VERSIONS_READ: usize = 500;
 
-/// How far a node is with it.
+/// A node's scrub progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Scrub {
-    /// When, ms since 1970; 0: never since the node started.
+    /// The request time in Unix ms, or 0 if there was none since the node started.
     pub asked: u64,
-    /// When it ended; 0: it has not.
+    /// The end time in Unix ms, or 0 if the scrub has not ended.
     pub ended: u64,
-    /// Copies that should be there, of which every byte was read.
+    /// The number of replicas and shards checked.
     pub checked: u64,
-    /// Those of them that were missing or damaged, and are whole again.
+    /// The number that were missing or corrupt and have been repaired.
     pub made: u64,
-    /// Those that cannot be made yet.
+    /// The number that cannot be repaired yet.
     pub failed: u64,
-    /// The first of these: whose data they are, and why.
+    /// The first failures, each with its object and error.
     pub why: Vec<String>,
 }
 
 impl Scrub {
-    /// It begins, or does so again.
+    /// Resets the progress to start or restart the scrub.
     pub fn begin(&mut self) {
         *self = Scrub { asked: self.asked, ..Scrub::default() };
     }
 
-    /// It was asked for and has not ended.
+    /// Returns whether a scrub was requested and has not ended.
     pub fn runs(&self) -> bool {
         self.asked > 0 && self.ended == 0
     }
 }
 
 impl Hub {
-    /// Has this node read all its copies, and make those again that are not whole. One that runs goes on.
+    /// Starts a scrub on this node, unless one is running.
     pub fn begin_scrub(&self) {
         let mut scrub = self.work.scrub();
         if !scrub.runs() {
@@ -60,7 +59,7 @@ impl Hub {
         }
     }
 
-    /// One more copy was read. `made`: whether it had to be made again, or why it cannot be.
+    /// Records one scrubbed file. `made` is whether it was rebuilt, or the repair error.
     pub async fn scrubbed(&self, blob: BlobId, record: &Blob, made: Result<bool, &String>) {
         let told = self.work.scrub().why.len();
         let why = match made {
@@ -76,7 +75,7 @@ impl Hub {
         scrub.why.extend(why);
     }
 
-    /// Counts objects without a record of their data as failures: they have no copies to check.
+    /// Counts objects with missing blob records as failures, since they have no files to check.
     pub fn scrubbed_records(&self, audit: &Audit) {
         if audit.unrecorded > 0 {
             let mut scrub = self.work.scrub();
@@ -86,13 +85,14 @@ impl Hub {
         }
     }
 
-    /// Whose data these are, as far as any holder can say it.
+    /// Returns the blob's `BUCKET/KEY` if any holder knows it, otherwise the blob ID.
     async fn whose(&self, blob: BlobId, record: &Blob) -> String {
         let label = self.label(blob, record).await;
         label.map_or_else(|| format!("blob {blob}"), |l| format!("{}/{}", l.bucket, l.key))
     }
 
-    /// Whether an object may still need these data. Those of one that was deleted or replaced stay for a while.
+    /// Returns whether an object may still reference the blob. Blobs of deleted or overwritten
+    /// objects linger for a while.
     pub async fn is_needed(&self, blob: BlobId, record: &Blob) -> bool {
         let Some(Label { bucket, key, .. }) = self.label(blob, record).await else { return true };
         let has = move |pair: &Pair| {
@@ -136,7 +136,7 @@ impl Hub {
     }
 }
 
-/// Begins a check of all copies on all nodes, or says how far it is.
+/// Starts a scrub on all nodes (`POST`) or reports its progress.
 pub async fn answer(call: &Call) -> Outcome<Response<Body>> {
     call.who.need_root(&call.hub, "have all copies read")?;
     let all = call.hub.statuses(call.head.method == Method::POST).await;

@@ -1,4 +1,4 @@
-//! Whatever is damaged: a scrub finds it.
+//! A scrub detects every kind of corruption.
 
 use super::Scrub;
 use crate::repair::tests::copies;
@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use synod_base::Rng;
 
-/// Has all copies read, and waits for the end.
+/// Runs a scrub to completion.
 async fn scrubbed(nodes: &Nodes) -> Vec<NodeStatus> {
     let (mut method, begun) = ("POST", Instant::now());
     loop {
@@ -26,7 +26,7 @@ async fn scrubbed(nodes: &Nodes) -> Vec<NodeStatus> {
     }
 }
 
-/// Any byte of as many copies or parts as may be lost is wrong, or they are cut, empty or gone.
+/// Corrupts, truncates, empties or deletes as many replicas or shards as may be lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_scrub_makes_all_whole_again() {
     for names in [&["a", "b", "c"][..], &["a", "b", "c", "d", "e", "f", "g"]] {
@@ -44,7 +44,7 @@ async fn a_scrub_makes_all_whole_again() {
         for _ in 0..5 {
             let mut hit = BTreeMap::new();
             for (file, bytes) in &whole {
-                // Two of each may be lost.
+                // Each blob tolerates two losses.
                 let hits: &mut u32 = hit.entry(file.file_name()).or_default();
                 if *hits == 2 || rng.below(3) == 0 {
                     continue;
@@ -84,7 +84,7 @@ async fn a_scrub_names_what_is_lost_and_mends_the_rest() {
     until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.folder(n)).len() == 2)).await;
     for file in &lost {
         let mut bad = std::fs::read(file).expect("it is there");
-        // In the data, behind the label.
+        // Corrupt the data, not the label.
         let at = bad.windows(6).position(|some| some == b"nobody").expect("the data");
         bad[at] ^= 1;
         std::fs::write(file, bad).expect("damage");

@@ -1,4 +1,4 @@
-//! What this node does for the others: takes, gives, checks and removes copies.
+//! The server for node-to-node requests that store, read, verify and delete blob files.
 
 use crate::blob_id::BlobId;
 use crate::error::Refused;
@@ -20,12 +20,12 @@ use synod_blob::CopyState;
 use synod_http::{Body, PIECE_WITHIN, Request};
 
 const RAW_BYTES: usize = 256 << 10;
-/// Bytes of a list of blobs.
+/// The maximum size of a blob list, in bytes.
 const LIST_MAX: usize = 64 << 10;
-/// Bytes of a node's name.
+/// The maximum size of a node name, in bytes.
 const NAME_MAX: usize = 4 << 10;
 
-/// Answers another node.
+/// Authenticates and handles a request from another node.
 pub async fn answer(hub: &Arc<Hub>, request: Request) -> Response<Body> {
     let path = request.uri().path_and_query().map_or("", |path| path.as_str()).to_owned();
     let proof = request.headers().get(PROOF).and_then(|proof| proof.to_str().ok());
@@ -66,7 +66,7 @@ fn json(value: &impl serde::Serialize) -> io::Result<Response<Body>> {
     Ok(Response::new(serde_json::to_vec(value).map_err(io::Error::other)?.into()))
 }
 
-/// Answers a request that is about the whole node.
+/// Handles a request that is not about a single blob.
 async fn about_node(
     hub: &Hub,
     (method, path): (&Method, &str),
@@ -160,13 +160,14 @@ async fn answer_node(hub: &Arc<Hub>, request: Request) -> io::Result<Response<Bo
     }
 }
 
-/// Opens what is here of a blob, whichever part that is; what is damaged is repaired.
+/// Opens the blob's local file, whichever shard it holds. Queues a repair if it is missing or
+/// corrupt.
 async fn open_any(hub: &Hub, blob: BlobId) -> io::Result<Reading> {
     let store = hub.store.clone();
     noted(hub, blob, beside(move || store.read(blob)).await)
 }
 
-/// Opens a copy, or this part; what is damaged is repaired.
+/// Opens a replica or the given shard. Queues a repair if it is missing or corrupt.
 pub async fn open(hub: &Hub, blob: BlobId, part: Option<usize>) -> io::Result<Reading> {
     let store = hub.store.clone();
     noted(hub, blob, beside(move || store.read_part(blob, part)).await)
@@ -179,7 +180,7 @@ fn noted(hub: &Hub, blob: BlobId, opened: io::Result<Reading>) -> io::Result<Rea
     opened
 }
 
-/// Reads all of the copy that is here; what is wrong with it, if something is.
+/// Verifies every byte of the local file, and returns its state and any error message.
 pub async fn check(hub: &Hub, blob: BlobId, part: Option<usize>) -> (CopyState, String) {
     let store = hub.store.clone();
     match beside(move || store.verify(blob, part)).await {
@@ -192,7 +193,7 @@ pub async fn check(hub: &Hub, blob: BlobId, part: Option<usize>) -> (CopyState, 
     }
 }
 
-/// Sends what `read` gives for a place, which also says the next place.
+/// Streams positions `from..to`. `read` returns the next position and the data.
 fn stream<R: Future<Output = io::Result<(u64, Vec<Bytes>)>> + Send>(
     hub: &Arc<Hub>,
     blob: BlobId,
@@ -227,7 +228,7 @@ fn stream<R: Future<Output = io::Result<(u64, Vec<Bytes>)>> + Send>(
     Response::new(Body::stream(pieces))
 }
 
-/// Takes an image, checks it and keeps it. With a pace it is not read faster than that.
+/// Receives, verifies and stores a blob file, rate-limited by `pace` if given.
 pub async fn receive(
     hub: &Hub,
     blob: BlobId,
@@ -254,7 +255,7 @@ pub async fn receive(
     Ok(size)
 }
 
-/// A limit on the bytes of a second.
+/// A rate limiter in bytes per second.
 pub struct Pace {
     bytes_a_second: u64,
     free_at: tokio::time::Instant,
@@ -265,11 +266,11 @@ impl Pace {
         Pace { bytes_a_second, free_at: tokio::time::Instant::now() }
     }
 
-    /// Waits until so many more may be taken.
+    /// Waits until `bytes` more may be transferred.
     pub async fn keep(&mut self, bytes: usize) {
         tokio::time::sleep_until(self.free_at).await;
         let takes = std::time::Duration::from_secs_f64(bytes as f64 / self.bytes_a_second as f64);
-        // What was not used in a pause is not made up for.
+        // Idle time earns no burst credit.
         self.free_at = self.free_at.max(tokio::time::Instant::now()) + takes;
     }
 }

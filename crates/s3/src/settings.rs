@@ -1,4 +1,4 @@
-//! What is set for a whole bucket: how requests for it are read, and where it is kept.
+//! Shared helpers for parsing and storing bucket configuration.
 
 use crate::error::{Outcome, Refused};
 use crate::hub::Hub;
@@ -15,14 +15,14 @@ use serde::de::DeserializeOwned;
 use synod_coord::txn::{is_there, one, written_at};
 use synod_http::Body;
 
-/// A thousand rules with long prefixes and tags.
+/// Enough for a thousand rules with long prefixes and tags.
 const DOCUMENT_MAX: usize = 4 << 20;
-/// What is written to one key: the keyspace takes no larger values.
+/// The keyspace's maximum value size.
 const SETTING_MAX: usize = 1 << 20;
-/// Each failure means that somebody else has changed the same bucket.
+/// The retry limit for conflicting updates of a bucket.
 const TRIES_MAX: usize = 20;
 
-/// The document in a request.
+/// Parses the request's XML body.
 pub async fn document(
     call: &Call,
     body: Incoming,
@@ -33,7 +33,7 @@ pub async fn document(
     xml::read(&payload.whole(DOCUMENT_MAX).await?, root)
 }
 
-/// Changes the record of a bucket.
+/// Updates a bucket's record, retrying on conflicts.
 pub async fn change_bucket(call: &Call, set: impl Fn(&mut Bucket) -> Outcome<()>) -> Outcome<()> {
     for _ in 0..TRIES_MAX {
         call.hub.keys.barrier().await?;
@@ -50,13 +50,13 @@ pub async fn change_bucket(call: &Call, set: impl Fn(&mut Bucket) -> Outcome<()>
     Err(Refused::new(StatusCode::CONFLICT, "OperationAborted", message))
 }
 
-/// A setting that has a key of its own.
+/// Reads a setting that is stored under its own key.
 pub async fn read<T: DeserializeOwned>(hub: &Hub, bucket: &str, name: &str) -> Outcome<Option<T>> {
     let pair = hub.keys.get(keys::setting(bucket, name)).await?;
     Ok(pair.map(|pair| keys::decode(&pair)).transpose()?)
 }
 
-/// The same for who asks for it: it must be there.
+/// Reads a setting for a client, and fails with the error `code` if it is unset.
 pub async fn need<T: DeserializeOwned>(call: &Call, name: &str, code: &'static str) -> Outcome<T> {
     need_bucket(&call.hub, &call.bucket).await?;
     let found = read(&call.hub, &call.bucket, name).await?;
@@ -66,7 +66,7 @@ pub async fn need<T: DeserializeOwned>(call: &Call, name: &str, code: &'static s
     })
 }
 
-/// Writes such a setting.
+/// Writes a setting under its own key.
 pub async fn write(call: &Call, name: &str, record: &impl Serialize) -> Outcome<()> {
     call.hub.keys.barrier().await?;
     let mut change = Change::default();
@@ -83,7 +83,7 @@ pub async fn write(call: &Call, name: &str, record: &impl Serialize) -> Outcome<
     }
 }
 
-/// Removes it, if it was there.
+/// Removes a setting if it exists.
 pub async fn remove(call: &Call, name: &str) -> Outcome<Response<Body>> {
     need_bucket(&call.hub, &call.bucket).await?;
     let deletes = vec![one(keys::setting(&call.bucket, name))];
@@ -91,7 +91,7 @@ pub async fn remove(call: &Call, name: &str) -> Outcome<Response<Body>> {
     Ok(nothing())
 }
 
-/// An answer without words.
+/// Returns a `204 No Content` response.
 pub fn nothing() -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;

@@ -1,5 +1,4 @@
-//! AWS's signatures, version 4: of requests in a header or in their URL, of the chunks of a body,
-//! and of what follows it.
+//! AWS Signature Version 4 for headers, presigned URLs, body chunks and trailers.
 
 use crate::blob_id::hex;
 use crate::error::{Outcome, Refused};
@@ -15,22 +14,22 @@ use ring::{digest, hmac};
 use std::collections::BTreeMap;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
-/// How much a client's clock may differ, s.
+/// The tolerated clock skew, in seconds.
 const SKEW: u64 = 15 * 60;
-/// How long a signed URL may be good, s.
+/// The maximum lifetime of a presigned URL, in seconds.
 const EXPIRES_MAX: u64 = 7 * 86_400;
 const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
 
-/// How the body of a request comes, and what its signature says of it.
+/// The encoding and signing mode of a request body.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Form {
-    /// As it is, not signed.
+    /// An unsigned body.
     Plain,
-    /// As it is, with this SHA-256 in hexadecimal digits.
+    /// A body with this hex SHA-256.
     Hashed(String),
-    /// In chunks of AWS's own encoding, each signed or not.
+    /// An `aws-chunked` body.
     Chunks {
-        /// Each has a signature that covers the one before.
+        /// Whether each chunk has a chained signature.
         signed: bool,
     },
 }
@@ -57,7 +56,7 @@ impl Form {
     }
 }
 
-/// When, where and with what a signature was made: all chunks of a body share it.
+/// The signing key, date and scope, which all chunks of a body share.
 #[derive(Clone)]
 pub struct Signing {
     key: hmac::Key,
@@ -66,7 +65,8 @@ pub struct Signing {
 }
 
 impl Signing {
-    /// `date` as in `20130524T000000Z`, `scope` as in `20130524/us-east-1/s3/aws4_request`.
+    /// Derives the signing key. `date` looks like `20130524T000000Z`, and `scope` like
+    /// `20130524/us-east-1/s3/aws4_request`.
     fn new(secret: &str, date: &str, scope: &str) -> Signing {
         let mut key = format!("AWS4{secret}").into_bytes();
         for part in scope.split('/') {
@@ -97,20 +97,20 @@ impl Signing {
     }
 }
 
-/// The signatures of a body's chunks: each covers the one before.
+/// A verifier of chunk signatures, each of which covers the previous one.
 pub struct Chain {
     signing: Signing,
     last: String,
 }
 
 impl Chain {
-    /// Whether the next chunk, of this SHA-256, has the right signature.
+    /// Verifies the next chunk's signature, given the chunk's SHA-256.
     pub fn chunk(&mut self, sha256_of_chunk: &str, signature: &str) -> bool {
         let rest = format!("{}\n{}\n{sha256_of_chunk}", self.last, sha256(b""));
         self.next("AWS4-HMAC-SHA256-PAYLOAD", &rest, signature)
     }
 
-    /// The same of the lines that follow the body.
+    /// Verifies the signature of the trailers.
     pub fn trailer(&mut self, lines: &str, signature: &str) -> bool {
         let rest = format!("{}\n{}", self.last, sha256(lines.as_bytes()));
         self.next("AWS4-HMAC-SHA256-TRAILER", &rest, signature)
@@ -123,15 +123,15 @@ impl Chain {
     }
 }
 
-/// A request whose signature is right.
+/// The result of verifying a request's signature.
 pub struct Checked {
-    /// How its body comes.
+    /// The body's encoding.
     pub form: Form,
-    /// For the signatures of chunks, if there are any.
+    /// The chunk verifier, if chunks are signed.
     pub chain: Option<Chain>,
 }
 
-/// What a request shows.
+/// The signature fields of a request.
 struct Credentials {
     access_key: String,
     scope: String,
@@ -141,13 +141,13 @@ struct Credentials {
     payload: String,
 }
 
-/// Whether somebody says that he has signed a request.
+/// Returns whether a request claims to be signed.
 pub fn is_signed(head: &Parts, query: &Query) -> bool {
     let in_url = ["X-Amz-Credential", "X-Amz-Signature"].iter().any(|name| query.has(name));
     in_url || sign_old::is_old(query) || head.headers.contains_key(AUTHORIZATION)
 }
 
-/// With which access key a request says that it is signed; [`check`] finds out whether it is.
+/// Returns the access key that a request claims. [`check`] verifies the claim.
 pub fn signer(head: &Parts, query: &Query) -> Option<String> {
     if sign_old::is_old(query) {
         return query.get("AWSAccessKeyId").map(str::to_owned);
@@ -162,7 +162,7 @@ pub fn signer(head: &Parts, query: &Query) -> Option<String> {
     split(credential?.trim()).ok().map(|(key, _)| key)
 }
 
-/// The same of a form, whose fields are named in lower case.
+/// Returns the access key that a form claims. Field names must be lowercase.
 pub fn signer_of_form(fields: &BTreeMap<String, String>) -> Option<String> {
     match fields.get("awsaccesskeyid") {
         Some(key) => Some(key.clone()),
@@ -170,7 +170,7 @@ pub fn signer_of_form(fields: &BTreeMap<String, String>) -> Option<String> {
     }
 }
 
-/// How the body of a request comes that nobody has signed.
+/// Determines the body encoding of an unsigned request.
 pub fn unsigned(head: &Parts) -> Outcome<Checked> {
     let form = Form::of(header(head, "x-amz-content-sha256").unwrap_or(UNSIGNED))?;
     match form {
@@ -181,7 +181,7 @@ pub fn unsigned(head: &Parts) -> Outcome<Checked> {
     }
 }
 
-/// Checks a request's signature. `now` in seconds.
+/// Verifies a request's signature. `now` is in Unix seconds.
 pub fn check(head: &Parts, query: &Query, access: &Access, now: u64) -> Outcome<Checked> {
     if sign_old::is_old(query) {
         sign_old::check(head, query, access, now)?;
@@ -212,7 +212,7 @@ pub fn check(head: &Parts, query: &Query, access: &Access, now: u64) -> Outcome<
     all_signed(head, &shown.headers, in_url)?;
     let signing = Signing::new(&access.secret_key, &shown.date, &shown.scope);
     let sent = sent_path(head);
-    // Signed is what was sent, or, if somebody on the way encoded it anew, what S3 would encode.
+    // Accept the path as sent or in S3's canonical encoding, since a proxy may have re-encoded it.
     let paths = [sent.to_owned(), encode_path(&decode(sent)?)];
     let right = paths.iter().any(|path| {
         let canonical = canonical(head, path, query, &shown.headers, &shown.payload);
@@ -233,7 +233,7 @@ pub fn check(head: &Parts, query: &Query, access: &Access, now: u64) -> Outcome<
     Ok(Checked { form, chain })
 }
 
-/// Checks the signature of a form, which is that of its policy. Fields are named in lower case.
+/// Verifies a form's signature, which covers its policy. Field names must be lowercase.
 pub fn check_form(fields: &BTreeMap<String, String>, policy: &str, access: &Access) -> Outcome<()> {
     let field = |name: &str| {
         let message = format!("The form has a policy and no field {name:?}.");
@@ -265,8 +265,8 @@ pub fn check_form(fields: &BTreeMap<String, String>, policy: &str, access: &Acce
     }
 }
 
-/// Whoever was given a signed URL must not make another request of it by more headers, a copy of
-/// any object say.
+/// Requires `host` and all `x-amz-` headers to be signed. Otherwise the holder of a presigned URL
+/// could turn it into another request, such as a copy of any object.
 fn all_signed(head: &Parts, signed: &str, in_url: bool) -> Outcome<()> {
     let is_signed = |name: &str| signed.split(';').any(|known| known == name);
     let mut needed =
@@ -370,7 +370,7 @@ fn of_url(head: &Parts, query: &Query, now: u64) -> Outcome<Credentials> {
     })
 }
 
-/// `KEY/20130524/us-east-1/s3/aws4_request`; a key may have slashes.
+/// Splits `KEY/20130524/us-east-1/s3/aws4_request` into key and scope. The key may contain slashes.
 fn split(credential: &str) -> Outcome<(String, String)> {
     let at = credential.rmatch_indices('/').nth(3).map(|(at, _)| at);
     let at = at.ok_or_else(|| malformed(format!("The credential {credential:?} has no scope.")))?;
@@ -381,7 +381,7 @@ fn sha256(bytes: &[u8]) -> String {
     hex(digest::digest(&digest::SHA256, bytes).as_ref())
 }
 
-/// What is signed of a request.
+/// Builds the canonical request.
 fn canonical(head: &Parts, path: &str, query: &Query, signed: &str, payload: &str) -> Vec<u8> {
     let pairs = query.0.iter().filter(|(name, _)| name != "X-Amz-Signature");
     let mut pairs: Vec<_> = pairs.map(|(name, value)| (encode(name), encode(value))).collect();
@@ -393,7 +393,7 @@ fn canonical(head: &Parts, path: &str, query: &Query, signed: &str, payload: &st
         out.push(b':');
         let values = head.headers.get_all(name);
         let mut values: Vec<&[u8]> = values.iter().map(HeaderValue::as_bytes).collect();
-        // HTTP/2 has the host elsewhere.
+        // HTTP/2 carries the host in `:authority`.
         if name == HOST.as_str() && values.is_empty() {
             values.extend(head.uri.authority().map(|host| host.as_str().as_bytes()));
         }
@@ -410,7 +410,7 @@ fn canonical(head: &Parts, path: &str, query: &Query, signed: &str, payload: &st
     out
 }
 
-/// A path with parameters that may be asked for without more, for so many seconds from `now` on.
+/// Returns a presigned path and query that is valid for `expires` seconds from `now`.
 pub fn presign(
     access: &Access,
     method: &Method,
@@ -442,7 +442,7 @@ pub fn presign(
     format!("{path}?{query}&X-Amz-Signature={signature}")
 }
 
-/// Signs a request that is sent from here, with all its headers and this body.
+/// Signs an outgoing request, covering all headers and the body.
 pub fn authorize(
     head: &mut Parts,
     access: &Access,
@@ -467,14 +467,14 @@ pub fn authorize(
     Ok(())
 }
 
-/// The signature of a form's policy.
+/// Signs a form's policy.
 #[cfg(test)]
 pub fn signed_policy(access: &Access, date: &str, scope: &str, policy: &str) -> String {
     let signing = Signing::new(&access.secret_key, date, scope);
     hex(hmac::sign(&signing.key, policy.as_bytes()).as_ref())
 }
 
-/// The headers of a request with these, signed, for a path that needs no encoding.
+/// Returns the signed headers for a request whose path needs no encoding.
 #[cfg(test)]
 pub fn signed(
     access: &Access,

@@ -1,5 +1,5 @@
-//! Requests that are signed in the way before version 4: boto3 still makes such URLs where nobody says
-//! otherwise, and old programs know nothing else.
+//! AWS Signature Version 2, which boto3 still uses for presigned URLs by default, and which old
+//! clients require.
 
 use crate::error::{Outcome, Refused};
 use crate::hoist;
@@ -15,8 +15,8 @@ use std::collections::BTreeMap;
 
 /// Parameters that belong to the signature.
 const OWN: [&str; 3] = ["AWSAccessKeyId", "Signature", "Expires"];
-/// Parameters that are signed, beside those that begin with `response-`. All others could be added by
-/// whoever was given the URL.
+/// Parameters that the signature covers, in addition to those starting with `response-`. Anyone
+/// with the URL could add the others.
 const SIGNED: [&str; 21] = [
     "accelerate",
     "acl",
@@ -41,17 +41,17 @@ const SIGNED: [&str; 21] = [
     "website",
 ];
 
-/// How the header `Authorization` begins.
+/// The prefix of the `Authorization` header.
 const IN_HEADER: &str = "AWS ";
-/// The clocks of a client and of the node differ by no more, s.
+/// The tolerated clock skew, in seconds.
 const SKEW: u64 = 15 * 60;
 
-/// Whether a URL is signed so.
+/// Returns whether a URL has a version 2 signature.
 pub fn is_old(query: &Query) -> bool {
     query.has("AWSAccessKeyId") && query.has("Signature")
 }
 
-/// The access key and the signature in a header, if it is signed so.
+/// Returns the access key and signature of a version 2 `Authorization` header.
 pub fn in_header(head: &Parts) -> Option<(&str, &str)> {
     let text = head.headers.get(AUTHORIZATION)?.to_str().ok()?;
     text.strip_prefix(IN_HEADER)?.trim().rsplit_once(':')
@@ -61,7 +61,7 @@ fn unknown(key: &str) -> Refused {
     Refused::denied("InvalidAccessKeyId", format!("The access key {key:?} is not known."))
 }
 
-/// Checks the signature in a header. `now` in seconds.
+/// Verifies a header signature. `now` is in Unix seconds.
 pub fn check_header(head: &Parts, query: &Query, access: &Access, now: u64) -> Outcome<()> {
     let (key, signature) = in_header(head).unwrap_or_default();
     if key != access.access_key {
@@ -79,12 +79,12 @@ pub fn check_header(head: &Parts, query: &Query, access: &Access, now: u64) -> O
         return Err(Refused::denied("RequestTimeTooSkewed", message));
     }
     let (signed, others): (Vec<_>, Vec<_>) = query.0.iter().partition(|(name, _)| is_signed(name));
-    // What only says which part of a list is meant need not be signed.
+    // Parameters that select no operation, such as pagination, need not be signed.
     if let Some((name, _)) = others.into_iter().find(|(name, _)| is_operation(name)) {
         return Err(unsigned(name));
     }
     let date = if own_date.is_some() { "" } else { date };
-    // Some sign a slash behind the name of a bucket.
+    // Some clients sign a trailing slash after the bucket name.
     let path = head.uri.path();
     let right = [path.to_owned(), format!("{path}/")]
         .iter()
@@ -99,7 +99,7 @@ pub fn check_header(head: &Parts, query: &Query, access: &Access, now: u64) -> O
     }
 }
 
-/// Whether a path names a bucket, without a slash behind it.
+/// Returns whether a path is a bucket name without a trailing slash.
 fn is_bucket(path: &str) -> bool {
     path.len() > 1 && !path[1..].contains('/')
 }
@@ -113,7 +113,7 @@ fn unsigned(name: &str) -> Refused {
     Refused::denied("AccessDenied", message)
 }
 
-/// Checks the signature in a URL. `now` in seconds.
+/// Verifies a presigned URL. `now` is in Unix seconds.
 pub fn check(head: &Parts, query: &Query, access: &Access, now: u64) -> Outcome<()> {
     let get = |name: &str| query.get(name).unwrap_or_default();
     if get("AWSAccessKeyId") != access.access_key {
@@ -145,7 +145,7 @@ pub fn check(head: &Parts, query: &Query, access: &Access, now: u64) -> Outcome<
     }
 }
 
-/// What is signed of a request.
+/// Builds the string to sign.
 fn canonical(head: &Parts, path: &str, signed: &[&(String, String)], date: &str) -> String {
     let pair = |(name, value): &(String, String)| match value.is_empty() {
         true => (name.clone(), name.clone()),
@@ -169,7 +169,7 @@ fn canonical(head: &Parts, path: &str, signed: &[&(String, String)], date: &str)
     format!("{}\n{md5}\n{kind}\n{date}\n{headers}{resource}", head.method)
 }
 
-/// Whether a text was signed so.
+/// Verifies a version 2 signature over `text`.
 pub fn is_right(access: &Access, text: &str, signature: &str) -> bool {
     let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, access.secret_key.as_bytes());
     let given = sums::decode(signature).unwrap_or_default();

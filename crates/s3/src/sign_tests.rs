@@ -1,4 +1,4 @@
-//! The examples that AWS's documentation of version 4 has for S3.
+//! The S3 examples from AWS's Signature Version 4 documentation.
 
 use super::*;
 use http::Request;
@@ -62,7 +62,7 @@ fn published_requests() {
             put,
             "98ad721746da40c64f1a55b78f14c238d841ea1380cd77a1b5971af0ece108bd",
         ),
-        // Signed is the encoded path, also if the dollar came as it is.
+        // The signature covers the encoded path, even if `$` was sent unencoded.
         (
             "PUT",
             "/test$file.text",

@@ -1,4 +1,4 @@
-//! The frames of one file, of this node or another, in order.
+//! Sequential frame reads from a local or remote blob file.
 
 use crate::blob_id::BlobId;
 use crate::hub::Hub;
@@ -12,19 +12,19 @@ use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::time::Duration;
 
-/// A node that stands still in the middle of a file is given up after so long.
+/// The timeout for a node that stalls in the middle of a file.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 
-/// Why a file was not read to its end.
+/// The reason that a read ended early.
 pub enum Stop {
-    /// Nobody wants it any more.
+    /// The receiver was dropped.
     Unwanted,
-    /// It is not there, as on a node that makes its copies anew.
+    /// The file does not exist, for example on a node that is still rebuilding.
     Missing(String),
     Failed(String),
 }
 
-/// See the file's header.
+/// A reader of one blob file's frames.
 pub struct Source {
     blob: BlobId,
     node: String,
@@ -41,7 +41,7 @@ enum From {
 }
 
 impl Source {
-    /// The frames from one on and before another of a file with so much data: a copy, or this part.
+    /// Opens frames `next..to` of a replica or shard that has `size` bytes of data.
     pub async fn open(
         hub: &Hub,
         node: &str,
@@ -69,7 +69,7 @@ impl Source {
         Ok(Source { blob, node: node.to_owned(), size, next, to, from })
     }
 
-    /// The data of the next frame, which are right.
+    /// Returns the verified data of the next frame.
     pub async fn next(&mut self, hub: &Hub) -> Result<Bytes, Stop> {
         let frame = match &mut self.from {
             From::Here(reading, read) => {

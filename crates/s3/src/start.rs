@@ -16,58 +16,60 @@ use synod_blob::Redundancy;
 use synod_http::{Caller, Counts, Front, Limits, Listen, Need, Open, Request, Serving};
 use synod_net::Tls;
 
-/// Connections of clients and of other nodes.
+/// The connection limit, shared by clients and other nodes.
 const CONNECTIONS_MAX: usize = 1_024;
 const STREAMS_MAX: u32 = 256;
-/// How often a node sees to it that the others know it.
+/// The interval at which a node renews its registration.
 const KNOWN_EVERY: Duration = Duration::from_secs(10);
 
 /// Settings of a node's object store.
 pub struct Settings {
-    /// The node's name, which no other node has.
+    /// The node's unique name.
     pub name: String,
-    /// Where the copies are kept.
+    /// The directory for blob files.
     pub dir: PathBuf,
     /// When the node's state was created or restored, in ms since 1970. No upload from before that time
     /// can still be running.
     pub founded: u64,
-    /// Where clients and other nodes connect.
+    /// The listeners for clients and other nodes.
     pub listen: Vec<Listen>,
-    /// Where the other nodes find it; `None`: at the first address that it listens on, best one
-    /// without certificates.
+    /// The URL advertised to other nodes. Defaults to the first listener, preferring one without
+    /// TLS.
     pub url: Option<String>,
-    /// Hosts below it name buckets; empty: none do.
+    /// The base domain for virtual-hosted-style requests. Empty disables them.
     pub domain: String,
-    /// How large objects are kept, if not as it fits the number of nodes.
+    /// The erasure code for large objects. The default depends on the number of nodes.
     pub large: Option<Redundancy>,
-    /// What the keys begin with whose values name images by digest: these images stay.
+    /// The key prefix of job records. Images that these reference by digest are not
+    /// garbage-collected.
     pub jobs: String,
-    /// Where its calls are counted.
+    /// The request metrics.
     pub counts: Counts,
-    /// How it calls those whose addresses begin with `https://`.
+    /// The TLS configuration for connecting to `https://` nodes.
     pub tls: Option<Arc<Tls>>,
 }
 
-/// A node's object store that runs.
+/// A running object store.
 pub struct Objects {
-    /// Its listeners.
+    /// The listeners.
     pub serving: Serving,
     hub: Arc<Hub>,
     jobs: String,
 }
 
 impl Objects {
-    /// What this node tells of its copies.
+    /// Returns this node's storage status.
     pub fn status(&self) -> Status {
         self.hub.status()
     }
 
-    /// What all nodes tell, by name.
+    /// Returns the status of all nodes, sorted by name.
     pub async fn statuses(&self) -> Result<Vec<NodeStatus>, String> {
         self.hub.statuses(false).await
     }
 
-    /// What one node does for all, as long as this is not dropped.
+    /// Returns the cluster-wide background work that only one node runs. Dropping the future stops
+    /// it.
     pub fn lead(&self) -> impl Future<Output = ()> + Send + 'static {
         let (hub, jobs) = (self.hub.clone(), self.jobs.clone());
         async move {
@@ -79,7 +81,7 @@ impl Objects {
     }
 }
 
-/// Starts it on the present runtime: bulk traffic needs one of its own.
+/// Starts the object store on the current runtime, which should be dedicated to bulk traffic.
 pub async fn start(settings: Settings, keys: Arc<dyn Keyspace>) -> Result<Objects, String> {
     let (name, dir) = (settings.name, settings.dir);
     let store = Store::open(&dir).map_err(|e| format!("cannot open {}: {e}", dir.display()))?;
@@ -91,21 +93,21 @@ pub async fn start(settings: Settings, keys: Arc<dyn Keyspace>) -> Result<Object
     front.called("s3");
     front.pass_preflights();
     let (asked, domain) = (hub.clone(), settings.domain);
-    // Signatures say who may ask.
+    // The S3 router authenticates requests by their signatures.
     front.route(
         "/",
         |_| Need::Nothing,
         move |mut request: Request, caller: Caller| {
-            // The other nodes name no buckets.
+            // Internal requests name no bucket.
             if !request.uri().path().starts_with(OWN) {
                 into_path(&mut request, &domain);
             }
-            // Policies have conditions on where a request comes from.
+            // Policy conditions need the source address.
             request.extensions_mut().insert(caller);
             answer(asked.clone(), request)
         },
     );
-    // The other nodes read copies here, each from one address.
+    // No lower per-address limit: each peer node reads from a single address.
     let (connections, connections_of_one) = (CONNECTIONS_MAX, CONNECTIONS_MAX);
     let limits = Limits { connections, connections_of_one, streams: STREAMS_MAX };
     let serving = front.serve(&settings.listen, limits).await.map_err(|e| e.to_string())?;

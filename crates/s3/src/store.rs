@@ -1,7 +1,7 @@
-//! The copies that this node keeps, each in a file.
+//! Local storage of replicas and erasure shards, one file each.
 //!
-//! **Invariants**: a file has its name only when all of it is durable; the keyspace, which is on the
-//! same disk, always has room left; a file is replaced only by the same copy or part.
+//! **Invariants**: a file gets its final name only once it is fully durable; space is always left
+//! for the keyspace, which shares the disk; a file is replaced only by the same replica or shard.
 
 use crate::blob_id::{BlobId, random};
 use crate::block::{Block, LARGE, LARGE_MAX};
@@ -19,29 +19,29 @@ use std::sync::{Arc, Mutex, PoisonError};
 use synod_disk::{Claim, Class, Space};
 use tokio::sync::Semaphore;
 
-/// Data are synced after so many bytes, and those of one copy at a time: the journal's syncs wait for all that
-/// the disk was given before.
+/// Bytes written between syncs. Files sync one at a time, because a journal sync waits for all
+/// earlier writes to the disk.
 const SYNC_EVERY: usize = LARGE;
-/// Less does not hold up the journal, and the disk syncs many such copies at once.
+/// Syncs up to this size run concurrently, since they do not delay the journal.
 const LITTLE: usize = 256 << 10;
-/// Frames that are read at a time.
+/// Frames per read.
 pub const READ_FRAMES: u64 = 4;
 
-/// The folder with the copies.
+/// The directory of blob files.
 #[derive(Clone)]
 pub struct Store {
     dir: Arc<PathBuf>,
     held: Arc<Held>,
-    /// Whoever syncs much has it.
+    /// Serializes large syncs.
     syncing: Arc<Mutex<()>>,
     large_blocks: Arc<Semaphore>,
 }
 
-/// Files and their bytes in each of the 256 folders, once they were counted.
+/// The file and byte counts of each of the 256 subdirectories, once counted.
 struct Held([Mutex<Option<(u64, u64)>>; 256]);
 
 impl Held {
-    /// Changes a folder, and what is known of it.
+    /// Runs a file operation and updates the subdirectory's counts.
     fn change(
         &self,
         path: &Path,
@@ -62,7 +62,7 @@ impl Held {
 }
 
 impl Store {
-    /// Opens it, or makes it; what was not finished is removed.
+    /// Opens or creates the store, and removes unfinished files.
     pub fn open(dir: &Path) -> io::Result<Store> {
         let held = Arc::new(Held(std::array::from_fn(|_| Mutex::new(None))));
         let (syncing, large_blocks) = (Arc::default(), Arc::new(Semaphore::new(LARGE_MAX)));
@@ -79,17 +79,17 @@ impl Store {
         self.dir.join("unfinished")
     }
 
-    /// Files are spread over 256 folders.
+    /// Returns one of the 256 subdirectories.
     fn folder(&self, number: u8) -> PathBuf {
         self.dir.join(format!("{number:02x}"))
     }
 
-    /// The file of a copy.
+    /// Returns the path of a blob's file.
     pub fn path(&self, blob: BlobId) -> PathBuf {
         self.folder(blob.0[15]).join(blob.to_string())
     }
 
-    /// The copies in one of the 256 folders.
+    /// Lists the blobs in one subdirectory.
     pub fn list(&self, folder: u8) -> io::Result<Vec<BlobId>> {
         let entries = match std::fs::read_dir(self.folder(folder)) {
             Err(e) if e.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -99,7 +99,7 @@ impl Store {
         Ok(names.collect::<io::Result<Vec<_>>>()?.into_iter().flatten().collect())
     }
 
-    /// Counts what is there. That takes a while where there is much.
+    /// Counts all files and bytes. Slow on a large store.
     pub fn count(&self) -> io::Result<()> {
         for number in 0..=u8::MAX {
             let mut known =
@@ -111,14 +111,14 @@ impl Store {
         Ok(())
     }
 
-    /// Files and their bytes, as far as they were counted.
+    /// Returns the number of files and bytes counted so far.
     pub fn held(&self) -> (u64, u64) {
         let known =
             self.held.0.iter().map(|one| *one.lock().unwrap_or_else(PoisonError::into_inner));
         known.flatten().fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1))
     }
 
-    /// Bytes that objects may still use, and all of the disk.
+    /// Returns the bytes available to objects and the disk's total size.
     pub fn room(&self) -> io::Result<(u64, u64)> {
         let space = Space::of(&self.dir)?;
         Ok((space.available(Class::Bulk), space.total))
@@ -128,7 +128,7 @@ impl Store {
         synod_disk::claim(&self.dir, Class::Bulk, bytes as u64)
     }
 
-    /// Begins a copy.
+    /// Starts writing a blob file.
     pub fn begin(&self, blob: BlobId) -> io::Result<Writing> {
         self.claim(0)?;
         let unique = u64::from_le_bytes(random());
@@ -138,13 +138,13 @@ impl Store {
         Ok(Writing { store, blob, file: Some(file), path, block, unsynced: 0, is_direct: false })
     }
 
-    /// Whose data a copy has, also if they are damaged.
+    /// Reads a file's label, even if its data is corrupt.
     pub fn label(&self, blob: BlobId) -> io::Result<Label> {
         let path = self.path(blob);
         read_label(&path, &File::open(&path)?, blob).map(|(label, _)| label)
     }
 
-    /// Opens a copy; [`ErrorKind::InvalidData`] if it is damaged.
+    /// Opens a blob file. Fails with [`ErrorKind::InvalidData`] if it is corrupt.
     pub fn read(&self, blob: BlobId) -> io::Result<Reading> {
         let path = self.path(blob);
         let file = File::open(&path)?;
@@ -172,7 +172,7 @@ impl Store {
         })
     }
 
-    /// The same, if it is a whole copy, or this part.
+    /// Opens a blob file and checks that it holds shard `part`, or a full replica for `None`.
     pub fn read_part(&self, blob: BlobId, part: Option<usize>) -> io::Result<Reading> {
         let reading = self.read(blob)?;
         let own = reading.label.part.map(|[part, ..]| part);
@@ -183,7 +183,7 @@ impl Store {
         Err(io::Error::new(ErrorKind::InvalidData, message))
     }
 
-    /// Reads all of a copy, or of this part, and checks it; gives the length of its data.
+    /// Verifies every byte of a replica or shard, and returns its data length.
     pub fn verify(&self, blob: BlobId, part: Option<usize>) -> io::Result<u64> {
         let reading = self.read_part(blob, part)?;
         let mut from = 0;
@@ -193,7 +193,7 @@ impl Store {
         Ok(reading.size)
     }
 
-    /// Removes a copy, if it is there. Whoever reads it reads on.
+    /// Removes a blob file if it exists. Open readers are unaffected.
     pub fn remove(&self, blob: BlobId) -> io::Result<()> {
         let path = self.path(blob);
         self.held.change(&path, blob.0[15], || match std::fs::remove_file(&path) {
@@ -211,7 +211,7 @@ fn cut(path: &Path, e: io::Error) -> io::Error {
     if e.kind() == ErrorKind::UnexpectedEof { damaged(path, "it was cut") } else { e }
 }
 
-/// The label, and where the data begin.
+/// Returns the label and the offset of the data.
 fn read_label(path: &Path, file: &File, blob: BlobId) -> io::Result<(Label, usize)> {
     let mut begin = [0; HEAD_BEGIN];
     file.read_exact_at(&mut begin, 0).map_err(|e| cut(path, e))?;
@@ -224,7 +224,7 @@ fn read_label(path: &Path, file: &File, blob: BlobId) -> io::Result<(Label, usiz
     }
 }
 
-/// A copy that is being written; without [`Writing::finish`] nothing is left of it.
+/// A blob file being written. Dropping it without [`Writing::finish`] deletes the file.
 pub struct Writing {
     store: Store,
     blob: BlobId,
@@ -232,12 +232,12 @@ pub struct Writing {
     path: PathBuf,
     block: Block,
     unsynced: usize,
-    /// Whether the file is written past the system's cache.
+    /// Whether the file uses direct I/O.
     is_direct: bool,
 }
 
 impl Writing {
-    /// Appends pieces of the image. The task waits for the disk elsewhere, once for each block.
+    /// Appends encoded bytes. Each full block is written on a blocking thread.
     pub async fn write(mut self, pieces: &[Bytes]) -> io::Result<Writing> {
         for piece in pieces {
             let mut rest = self.block.take(piece, &self.store.large_blocks);
@@ -249,7 +249,7 @@ impl Writing {
         Ok(self)
     }
 
-    /// Empties the block, which is full, or the last one.
+    /// Flushes the block, which is either full or the last one.
     fn write_block(&mut self, is_full: bool) -> io::Result<()> {
         let mut file = self.file.as_ref().ok_or(ErrorKind::NotFound)?;
         self.unsynced += self.block.bytes().len();
@@ -259,14 +259,14 @@ impl Writing {
             .then(|| syncing.lock().unwrap_or_else(PoisonError::into_inner));
         let _claim = self.store.claim(self.block.bytes().len())?;
         if is_full && !self.is_direct {
-            // Some file systems have no way past their cache.
+            // Some file systems do not support direct I/O.
             self.is_direct = fcntl_setfl(file, OFlags::DIRECT).is_ok();
         }
         let mut bytes = self.block.bytes();
         if is_full && self.is_direct {
             match file.write(bytes) {
                 Ok(written) => bytes = &bytes[written..],
-                // Others refuse it only now.
+                // Some file systems reject direct I/O only on write.
                 Err(e) if matches!(e.kind(), ErrorKind::InvalidInput | ErrorKind::Interrupted) => {}
                 Err(e) => return Err(e),
             }
@@ -283,11 +283,11 @@ impl Writing {
         Ok(())
     }
 
-    /// Makes it durable, then gives it its name.
+    /// Syncs the file and renames it into place.
     pub fn finish(mut self) -> io::Result<()> {
         self.write_block(false)?;
         self.name()?;
-        // It has its name, and stays.
+        // Keep `drop` from deleting the file.
         self.file = None;
         Ok(())
     }
@@ -300,7 +300,7 @@ impl Writing {
         }
         let path = self.store.path(self.blob);
         let named = || {
-            // A node has one file for each blob, and this one may be the last of its part.
+            // A node has one file per blob, and the existing one may be the only copy of its shard.
             if let Ok(old) = self.store.label(self.blob)
                 && old.part != read_label(&self.path, &File::open(&self.path)?, self.blob)?.0.part
             {
@@ -322,23 +322,23 @@ impl Drop for Writing {
     }
 }
 
-/// A copy that is being read.
+/// A blob file open for reading.
 #[derive(Clone)]
 pub struct Reading {
     file: Arc<File>,
     path: PathBuf,
     blob: BlobId,
-    /// Whose the data are.
+    /// The label from the file's header.
     pub label: Arc<Label>,
     data_at: u64,
-    /// Of the data.
+    /// The data length in bytes.
     pub size: u64,
-    /// Of the whole file.
+    /// The file length in bytes.
     pub length: u64,
 }
 
 impl Reading {
-    /// So many frames from this one on, or up to the last; all of them are right.
+    /// Reads and verifies up to `count` frames, starting at `from`.
     pub fn frames(&self, from: u64, count: u64) -> io::Result<Vec<Bytes>> {
         let to = (from + count).min(image::frames(self.size));
         let frames = (from..to).map(|index| {
@@ -349,8 +349,8 @@ impl Reading {
         frames.collect()
     }
 
-    /// The same for tasks that serve connections. What the system has in memory is read at once: another
-    /// thread would cost more than that.
+    /// Reads and verifies frames from async code. A frame in the page cache is read inline, which
+    /// is cheaper than switching threads.
     pub async fn next(&self, from: u64, count: u64) -> io::Result<Vec<Bytes>> {
         if count > 0 && from < image::frames(self.size) {
             let mut frame = Buffer::new(image::frame_length(self.size, from));
@@ -379,7 +379,7 @@ impl Reading {
         }
     }
 
-    /// Bytes of the file as they are, from this one on, for who checks them: at most so many.
+    /// Reads up to `most` raw bytes at offset `from`. The caller must verify them.
     pub fn raw(&self, from: u64, most: usize) -> io::Result<Bytes> {
         let left = usize::try_from(self.length.saturating_sub(from)).unwrap_or(most);
         let mut bytes = vec![0; left.min(most)];
@@ -388,12 +388,13 @@ impl Reading {
     }
 }
 
-/// Whether a copy must be made anew: it is missing or damaged, not just unreadable for now.
+/// Returns whether the error means a missing or corrupt file that needs repair, rather than a
+/// transient failure.
 pub fn is_lost(e: &io::Error) -> bool {
     matches!(e.kind(), ErrorKind::NotFound | ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
 }
 
-/// Does what waits for a disk beside the tasks that serve connections.
+/// Runs blocking disk I/O on the blocking thread pool.
 pub async fn beside<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

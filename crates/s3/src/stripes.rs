@@ -1,9 +1,8 @@
-//! How the data of a large blob are spread over its parts.
+//! Erasure coding of large blobs.
 //!
-//! The data are cut into frames. As many frames as there are parts with data make a stripe: each of
-//! these parts gets one of them, and each part with parity a frame that is computed from them
-//! (Reed and Solomon, over GF(2^8)). So a part is a file like any copy, and any parts, as many as have
-//! data, give back all of it.
+//! The data is split into frames. A stripe has one frame per data shard, plus one computed frame
+//! per parity shard (Reed-Solomon over GF(2^8)). A shard therefore has the same file format as a
+//! replica. With `k` data shards, any `k` shards reconstruct the blob.
 
 use crate::blob_id::BlobId;
 use crate::buffers::Buffer;
@@ -12,12 +11,12 @@ use bytes::Bytes;
 use fec_rs::ReedSolomon;
 use synod_blob::Redundancy;
 
-/// A frame of data for each part; none where it is not known.
+/// One frame per shard, or `None` where the frame is missing.
 pub type Stripe = Vec<Option<Bytes>>;
 
-/// Bytes of data in a part of a blob with so many.
+/// Returns the data length of one shard of a `size`-byte blob.
 pub fn part_size(size: u64, data: usize, part: usize) -> u64 {
-    // A frame with parity is as long as the longest of its stripe, which is the first.
+    // A parity frame is as long as its stripe's first frame, which is the longest.
     let (all, of) = (frames(size), data as u64);
     let part = if part < data { part as u64 } else { 0 };
     let own = (all + of - 1).saturating_sub(part) / of;
@@ -30,17 +29,17 @@ fn codec(of: Redundancy) -> Result<ReedSolomon, String> {
     ReedSolomon::new(of.data, of.parity).map_err(|e| e.to_string())
 }
 
-/// Makes the images of all parts as data come. Of copies there is one image for all.
+/// A streaming encoder for all shard files of a blob. Replicas share one encoding.
 pub struct Striper {
     of: Redundancy,
     codec: Option<ReedSolomon>,
-    /// The frames with data that the next stripe has so far.
+    /// The data frames of the current stripe.
     stripe: Vec<Bytes>,
     parts: Vec<Encoder>,
     size: u64,
 }
 
-/// A piece of an image, and whose it is; `None`: all have it.
+/// Encoded bytes and the shard that they belong to. `None` means all replicas.
 pub type Piece = (Option<usize>, Bytes);
 
 impl Striper {
@@ -51,12 +50,12 @@ impl Striper {
         Ok(Striper { of, codec, stripe: Vec::new(), parts, size: 0 })
     }
 
-    /// Bytes of data so far.
+    /// Returns the number of data bytes consumed.
     pub fn size(&self) -> u64 {
         self.size
     }
 
-    /// Takes some of the data, as much as fits; gives what is full.
+    /// Consumes up to one frame of `data`, and returns any completed frames.
     pub fn take(&mut self, data: &mut Bytes) -> Result<Vec<Piece>, String> {
         let (part, before) = (self.stripe.len(), data.len());
         let frame = self.parts[part].take(data);
@@ -68,7 +67,7 @@ impl Striper {
         }
     }
 
-    /// Adds a frame to the stripe; when that is full, it gets its parity.
+    /// Adds a frame to the stripe, and computes parity once the stripe is full.
     fn add(&mut self, frame: Bytes) -> Result<Vec<Piece>, String> {
         let mut pieces = vec![(Some(self.stripe.len()), frame.clone())];
         self.stripe.push(frame);
@@ -78,7 +77,7 @@ impl Striper {
         Ok(pieces)
     }
 
-    /// Computes the parity of a stripe, which at the end is shorter.
+    /// Computes the current stripe's parity. The last stripe may be short.
     fn close(&mut self, pieces: &mut Vec<Piece>) -> Result<(), String> {
         let frames = std::mem::take(&mut self.stripe);
         let (Some(codec), Some(first)) = (&self.codec, frames.first()) else { return Ok(()) };
@@ -99,7 +98,7 @@ impl Striper {
         Ok(())
     }
 
-    /// What is left.
+    /// Returns the remaining frames and the footers.
     pub fn finish(mut self) -> Result<Vec<Piece>, String> {
         let (mut pieces, part) = (Vec::new(), self.stripe.len());
         if self.codec.is_some() {
@@ -117,8 +116,8 @@ impl Striper {
     }
 }
 
-/// Computes what is missing of a stripe. `size`: of the blob; `number`: the stripe's. Parts with
-/// parity are left out unless `all` are wanted.
+/// Reconstructs the missing frames of stripe `number` of a `size`-byte blob. Parity frames are
+/// rebuilt only if `all` is set.
 pub fn restore(
     of: Redundancy,
     size: u64,
@@ -137,7 +136,7 @@ pub fn restore(
     for (part, frame) in stripe.iter_mut().enumerate() {
         match frame {
             Some(frame) => frame.resize(longest, 0),
-            // At the end some have none: they count as zeros.
+            // Frames past the end of the blob count as zeros.
             None if length(part) == 0 => *frame = Some(vec![0; longest]),
             None => {}
         }
@@ -152,7 +151,7 @@ pub fn restore(
     Ok(stripe.into_iter().enumerate().map(cut).collect())
 }
 
-/// Bytes of a part's frame in a stripe.
+/// Returns the length of a shard's frame in a stripe.
 pub fn frame_length(size: u64, data: usize, part: usize, stripe: u64) -> usize {
     let left = part_size(size, data, part).saturating_sub(stripe * FRAME_DATA as u64);
     usize::try_from(left).unwrap_or(usize::MAX).min(FRAME_DATA)

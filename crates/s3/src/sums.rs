@@ -1,4 +1,4 @@
-//! Checksums that clients send, and ask for.
+//! S3's additional checksums (`x-amz-checksum-*`).
 
 use crate::error::{Outcome, Refused};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -7,7 +7,7 @@ use http::HeaderMap;
 use ring::digest;
 use serde::{Deserialize, Serialize};
 
-/// An algorithm.
+/// A checksum algorithm.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
@@ -19,14 +19,14 @@ pub enum Kind {
 }
 
 const PREFIX: &str = "x-amz-checksum-";
-/// Headers that begin like a checksum and are none.
+/// Header suffixes that do not name an algorithm.
 const OTHERS: [&str; 3] = ["algorithm", "mode", "type"];
 
 impl Kind {
     pub const ALL: [Kind; 5] =
         [Kind::Crc32, Kind::Crc32c, Kind::Crc64Nvme, Kind::Sha1, Kind::Sha256];
 
-    /// As S3 names it.
+    /// Returns the algorithm's S3 name.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Crc32 => "CRC32",
@@ -42,12 +42,12 @@ impl Kind {
         found.ok_or_else(|| Refused::not_built(&format!("the checksum algorithm {name:?}")))
     }
 
-    /// The header that carries it.
+    /// Returns the checksum's header name.
     pub fn header(self) -> String {
         format!("{PREFIX}{}", self.name().to_ascii_lowercase())
     }
 
-    /// The element that carries it.
+    /// Returns the checksum's XML element name.
     pub fn element(self) -> String {
         format!("Checksum{}", self.name())
     }
@@ -61,7 +61,8 @@ impl Kind {
         }
     }
 
-    /// The checksum of two pieces from those of each and the second's length. Hashes cannot do it.
+    /// Combines the CRCs of two adjacent pieces, given the second's length. Returns `None` for SHA
+    /// algorithms.
     pub fn combine(self, first: &[u8], second: &[u8], length: u64) -> Option<Vec<u8>> {
         let algorithm = self.crc()?;
         let number = |sum: &[u8]| sum.iter().fold(0, |n, byte| n << 8 | u64::from(*byte));
@@ -74,7 +75,7 @@ impl Kind {
         sum.to_be_bytes()[from..].to_vec()
     }
 
-    /// The checksum of some bytes.
+    /// Computes the checksum of `bytes`.
     pub fn sum(self, bytes: &[u8]) -> Vec<u8> {
         let mut running = Running::new(self);
         running.update(bytes);
@@ -121,12 +122,12 @@ impl Running {
     }
 }
 
-/// Of what an object's checksum was made.
+/// Returns the S3 checksum type of an object's checksum.
 pub fn whole_or_parts(sum: &str) -> &'static str {
     if sum.contains('-') { "COMPOSITE" } else { "FULL_OBJECT" }
 }
 
-/// In Base64, as headers have it.
+/// Encodes a checksum in Base64, as headers require.
 pub fn encode(sum: &[u8]) -> String {
     BASE64_STANDARD.encode(sum)
 }
@@ -135,16 +136,16 @@ pub fn decode(text: &str) -> Option<Vec<u8>> {
     BASE64_STANDARD.decode(text.trim()).ok()
 }
 
-/// What a request says of its body's checksum.
+/// The checksum that a request declares for its body.
 pub enum Claim {
     Nothing,
-    /// In a header.
+    /// The checksum is in a header.
     Is(Kind, String),
-    /// It comes behind the body.
+    /// The checksum follows in a trailer.
     Follows(Kind),
 }
 
-/// Reads it off the headers.
+/// Parses the declared checksum from the headers.
 pub fn claim(headers: &HeaderMap) -> Outcome<Claim> {
     let mut claim = Claim::Nothing;
     for (name, value) in headers {

@@ -14,10 +14,10 @@ use hyper::body::Incoming;
 use std::collections::BTreeMap;
 use synod_http::Body;
 
-/// By name.
+/// Tag values by name.
 pub type Tags = BTreeMap<String, String>;
 
-/// S3's limits: tags of an object and of a bucket, and characters of a name and a value.
+/// S3's limits: tags per object and per bucket, and characters per name and value.
 const OF_OBJECT_MAX: usize = 10;
 const OF_BUCKET_MAX: usize = 50;
 const NAME_MAX: usize = 128;
@@ -57,7 +57,7 @@ fn check(pairs: Vec<(String, String)>, most: usize) -> Outcome<Tags> {
     Ok(tags)
 }
 
-/// Those that a new object is to have, by its request.
+/// Parses a new object's tags from `x-amz-tagging`.
 pub fn of_headers(headers: &HeaderMap) -> Outcome<Tags> {
     let Some(text) = headers.get("x-amz-tagging") else { return Ok(Tags::new()) };
     let pairs = text.to_str().ok().and_then(|text| Query::read(text).ok());
@@ -68,14 +68,14 @@ pub fn of_headers(headers: &HeaderMap) -> Outcome<Tags> {
     check(pairs.0, OF_OBJECT_MAX)
 }
 
-/// The header that gives a new object these.
+/// Encodes tags as an `x-amz-tagging` value.
 pub fn header(tags: &Tags) -> HeaderValue {
     let pairs = tags.iter().map(|(name, value)| format!("{}={}", encode(name), encode(value)));
     let text = pairs.collect::<Vec<_>>().join("&");
     HeaderValue::from_str(&text).unwrap_or(HeaderValue::from_static(""))
 }
 
-/// Those in a document `Tagging`.
+/// Parses a `Tagging` document.
 fn of_document(document: &Element, most: usize) -> Outcome<Tags> {
     let malformed = |why: &str| Refused::bad("MalformedXML", why);
     let set = document.child("TagSet").ok_or_else(|| malformed("There is no TagSet."))?;
@@ -84,18 +84,18 @@ fn of_document(document: &Element, most: usize) -> Outcome<Tags> {
     check(pairs.ok_or_else(|| malformed("A tag has no Key or no Value."))?, most)
 }
 
-/// Those that a new bucket is to have.
+/// Parses a new bucket's tags.
 pub fn of_new_bucket(configuration: &Element) -> Outcome<Tags> {
     let tags = configuration.child("Tags").map(|tags| tags.children.iter().filter_map(pair));
     check(tags.into_iter().flatten().collect(), OF_BUCKET_MAX)
 }
 
-/// The name and the value in an element `Tag`.
+/// Returns the name and value of a `Tag` element.
 pub fn pair(tag: &Element) -> Option<(String, String)> {
     Some((tag.exact("Key")?.to_owned(), tag.exact("Value")?.to_owned()))
 }
 
-/// The same in the field of a form.
+/// Parses a `Tagging` document in a form field.
 pub fn of_field(text: &str) -> Outcome<Tags> {
     of_document(&crate::xml::read(text.as_bytes(), "Tagging")?, OF_OBJECT_MAX)
 }

@@ -1,4 +1,4 @@
-//! Some nodes in one process, over a keyspace in memory.
+//! An in-process test cluster with an in-memory keyspace.
 
 use crate::keyspace::{ACCESS, Access, Change, Fault, Keyspace, Later, Pair};
 use crate::keyspace::{Rights, Snapshot};
@@ -29,7 +29,8 @@ pub struct Memory(
 );
 
 impl Memory {
-    /// Gives a user rights in a bucket; without a bucket, says that he exists. `None`: he does not.
+    /// Sets a user's permissions on a bucket. An empty bucket name only creates the user, and
+    /// `None` deletes the user.
     pub fn allow(&self, user: &str, bucket: &str, rights: Option<Rights>) {
         let mut all = self.1.lock().expect("no panic");
         match rights {
@@ -42,7 +43,7 @@ impl Memory {
         }
     }
 
-    /// Whether a change was made.
+    /// Applies a change, and returns whether its conditions held.
     pub fn made(&self, change: Change) -> bool {
         let mut all = self.0.lock().expect("no panic");
         let (pairs, revision) = &mut *all;
@@ -209,7 +210,7 @@ impl Nodes {
         self.client.request(request).await.expect("an answer")
     }
 
-    /// What the first node answers to a request that nobody has signed.
+    /// Sends an unsigned request to the first node.
     pub async fn bare(
         &self,
         method: &str,
@@ -222,7 +223,7 @@ impl Nodes {
         told(self.send(method.parse().expect("a method"), &url, headers, body).await).await
     }
 
-    /// The status, the headers and the words of the first node's answer.
+    /// Sends a signed request to the first node, and returns the status, headers and body.
     pub async fn told(
         &self,
         method: &str,
@@ -234,7 +235,7 @@ impl Nodes {
         told(self.answer(0, method, path, headers, body.as_bytes()).await).await
     }
 
-    /// Asks for each, and compares the status and a part of the answer.
+    /// Sends each request, and checks the status and a substring of the body.
     pub async fn all_tell(&self, cases: &[(&str, &str, &str, u16, &str)]) {
         for (method, path, body, status, says) in cases {
             let (found, _, words) = self.told(method, path, &[], body).await;
@@ -255,7 +256,7 @@ async fn told(answer: Response<Incoming>) -> (u16, HeaderMap, String) {
     (head.status.as_u16(), head.headers, String::from_utf8_lossy(&body).into_owned())
 }
 
-/// The text in the first element of this name.
+/// Returns the text of the first element with this name.
 pub fn inner<'a>(words: &'a str, name: &str) -> &'a str {
     let rest = words.split(&format!("<{name}>")).nth(1).unwrap_or_default();
     rest.split("</").next().unwrap_or_default()

@@ -1,35 +1,35 @@
-//! Times as S3 writes them.
+//! S3's timestamp formats.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const DAY: u64 = 86_400;
 pub const DAY_MS: u64 = DAY * 1_000;
 
-/// ms since 1970.
+/// Returns the Unix time in ms.
 pub fn now() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// `Sun, 06 Nov 1994 08:49:37 GMT`
+/// Formats Unix ms as `Sun, 06 Nov 1994 08:49:37 GMT`.
 pub fn http(ms: u64) -> String {
     httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(ms / 1_000))
 }
 
 const WEEK: [&str; 7] = ["Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun"];
 
-/// Seconds since 1970 of a date in a header, in any of HTTP's three forms.
+/// Parses any of the three HTTP date formats into Unix seconds.
 pub fn of_http(text: &str) -> Option<u64> {
-    // Some name the zone in digits.
+    // Some clients send a numeric time zone.
     let text = text.replace("+0000", "GMT").replace("-0000", "GMT");
-    // Others get the day of the week wrong, which says nothing.
+    // Some clients send the wrong weekday, which is redundant anyway.
     let rest = text.split_once(", ").map(|(_, rest)| rest);
     let with = |day: &&str| httpdate::parse_http_date(&format!("{day}, {}", rest?)).ok();
     let time = httpdate::parse_http_date(&text).ok().or_else(|| WEEK.iter().find_map(with))?;
     time.duration_since(UNIX_EPOCH).ok().map(|since| since.as_secs())
 }
 
-/// `1994-11-06T08:49:37.000Z`
+/// Formats Unix ms as `1994-11-06T08:49:37.000Z`.
 pub fn iso(ms: u64) -> String {
     let (year, month, day) = date(ms / 1_000 / DAY);
     let (second, milli) = (ms / 1_000 % DAY, ms % 1_000);
@@ -37,7 +37,7 @@ pub fn iso(ms: u64) -> String {
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{milli:03}Z")
 }
 
-/// ms since 1970 of what [`iso`] writes; the time, or a part of a second, may be left out.
+/// Parses the [`iso`] format into Unix ms. The time and the fractional seconds are optional.
 pub fn of_iso(text: &str) -> Option<u64> {
     let text = text.strip_suffix('Z').or(text.strip_suffix("+00:00")).unwrap_or(text);
     let (date, time) = text.split_once('T').unwrap_or((text, "00:00:00"));
@@ -50,13 +50,13 @@ pub fn of_iso(text: &str) -> Option<u64> {
     Some(of_compact(&compact)? * 1_000 + milli)
 }
 
-/// `19941106T084937Z`, as signatures have it.
+/// Formats Unix seconds as `19941106T084937Z`, as signatures require.
 pub fn compact(seconds: u64) -> String {
     let iso = iso(seconds * 1_000);
     iso[..19].chars().filter(char::is_ascii_alphanumeric).chain(['Z']).collect()
 }
 
-/// Seconds since 1970 of what [`compact`] writes.
+/// Parses the [`compact`] format into Unix seconds.
 pub fn of_compact(text: &str) -> Option<u64> {
     let digits = text.strip_suffix('Z')?;
     let (date, time) = digits.split_once('T').filter(|(d, t)| d.len() == 8 && t.len() == 6)?;
@@ -71,19 +71,19 @@ pub fn of_compact(text: &str) -> Option<u64> {
         .then(|| days * DAY + hour * 3_600 + minute * 60 + second)
 }
 
-/// The same day and time so many years later; 1 March if there is no such day.
+/// Adds calendar years. 29 February becomes 1 March in a common year.
 pub fn years_after(ms: u64, years: u64) -> u64 {
     let (year, month, day) = date(ms / DAY_MS);
     let same = days(year + years, month, day);
     same.map_or(u64::MAX, |days| days * DAY_MS + ms % DAY_MS)
 }
 
-/// Days before a month of a year that begins in March, so that a leap day is its last.
+/// Returns the days before a month, in a year that starts in March so that the leap day comes last.
 fn before(month: u64) -> u64 {
     (153 * month + 2) / 5
 }
 
-/// Year, month and day of a day since 1970, by eras of 400 years that begin in March.
+/// Converts days since 1970 to year, month and day, using 400-year eras that start in March.
 fn date(days: u64) -> (u64, u64, u64) {
     let days = days + 719_468;
     let (era, day) = (days / 146_097, days % 146_097);

@@ -1,5 +1,5 @@
-//! What buckets and objects can be asked for and never have, since it cannot be set: clients that look
-//! before they work get S3's answer for *not set*.
+//! Unsupported bucket configurations. Clients that probe for them get S3's "not configured"
+//! response.
 
 use crate::error::{Outcome, Refused};
 use crate::publish::need_bucket;
@@ -8,14 +8,14 @@ use crate::xml::Xml;
 use http::{Response, StatusCode};
 use synod_http::Body;
 
-/// Parameters, with the code that says that a bucket has no such thing.
+/// Subresources that return an error when unset, with the error code.
 const OF_BUCKETS: [(&str, &str); 3] = [
     ("encryption", "ServerSideEncryptionConfigurationNotFoundError"),
     ("replication", "ReplicationConfigurationNotFoundError"),
     ("website", "NoSuchWebsiteConfiguration"),
 ];
 
-/// Parameters whose answer is a document also when nothing is set, with its name.
+/// Subresources that return a document even when unset, with the root element.
 const DOCUMENTS: [(&str, &str); 4] = [
     ("accelerate", "AccelerateConfiguration"),
     ("logging", "BucketLoggingStatus"),
@@ -24,12 +24,12 @@ const DOCUMENTS: [(&str, &str); 4] = [
 ];
 const PAYMENT: &str = "requestPayment";
 
-/// Whether a request with this parameter can be answered so.
+/// Returns whether this module handles the subresource.
 pub fn is_unset(named: &str) -> bool {
     OF_BUCKETS.iter().chain(&DOCUMENTS).any(|(known, _)| *known == named)
 }
 
-/// Answers it.
+/// Returns the subresource's "not configured" response.
 pub async fn get(call: &Call, named: &str) -> Outcome<Response<Body>> {
     need_bucket(&call.hub, &call.bucket).await?;
     if let Some((_, root)) = DOCUMENTS.iter().find(|(known, _)| *known == named) {

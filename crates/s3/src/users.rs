@@ -1,10 +1,10 @@
-//! Who signs requests: whoever has the cluster's key pair, which may do everything, or one of the
-//! cluster's users, who may do in a bucket what his roles may do with the keys `synod/s3/BUCKET/`.
+//! Request identities. The cluster's key pair has full access. A user's access to a bucket is that
+//! of the user's roles on the key prefix `synod/s3/BUCKET/`.
 //!
 //! **Invariants**
-//! - Nothing is kept of a user's pair: its secret follows from the cluster's and from the user's number,
-//!   which no later user has, nor he himself with another password.
-//! - What a user changes is agreed on only if he may still change it then.
+//! - User key pairs are not stored. The secret key is derived from the cluster secret and the user
+//!   number, which is never reused and changes with the password.
+//! - A user's write commits only if the user still has permission at commit time.
 
 use crate::access;
 use crate::blob_id::hex;
@@ -19,19 +19,19 @@ use std::sync::Arc;
 use synod_coord::S3_USERS;
 use synod_coord::txn::written_at;
 
-/// What a user's access key begins with; his name follows.
+/// The prefix of a user's access key. The user name follows.
 const OF_USER: &str = "user-";
-/// Digits of a secret key: 160 bits.
+/// Hex digits in a secret key (160 bits).
 const SECRET_DIGITS: usize = 40;
 
-/// Who has signed a request.
+/// The authenticated caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Who {
-    /// Whoever has the cluster's key pair.
+    /// The holder of the cluster's key pair.
     Cluster,
-    /// One of its users, with his number.
+    /// A cluster user, with the user number.
     User(String, u64),
-    /// Nobody has signed it: it reads what everybody may read.
+    /// An anonymous caller.
     Anybody,
 }
 
@@ -44,9 +44,9 @@ pub struct Identity<'a> {
 }
 
 impl Identity<'_> {
-    /// Returns whether a record that names a user means this caller. `number` is the user number
-    /// in the record: a new password raises a user's number, so it is compared with the time when
-    /// the caller was added, and not with the caller's present number.
+    /// Returns whether a record that names a user means this caller. `number` is the user number in
+    /// the record. A new password raises the user number, so it is compared with `added_after`, not
+    /// with the caller's current number.
     pub fn is(&self, name: &str, number: u64) -> bool {
         self.who.name() == Some(name) && self.added_after.is_none_or(|added| number > added)
     }
@@ -68,7 +68,8 @@ pub fn pair_of_user(secret: &[u8], user: &str, number: u64) -> Option<Access> {
     Some(pair(&serde_json::from_slice(secret).ok()?, user, number))
 }
 
-/// The pair of a user. His name is encoded, since not every client can send all characters.
+/// Derives a user's key pair. The name is percent-encoded, since some clients cannot send all
+/// characters.
 fn pair(secret: &Secret, user: &str, number: u64) -> Access {
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret.secret.as_bytes());
     let text = format!("the objects of a user\n{number}\n{user}");
@@ -77,10 +78,10 @@ fn pair(secret: &Secret, user: &str, number: u64) -> Access {
     Access { access_key: format!("{OF_USER}{}", encode(user)), secret_key }
 }
 
-/// What a user may do in a bucket; with an empty name, in none.
+/// Returns a user's permissions on a bucket. With an empty bucket name, only root has any.
 fn rights(all: &dyn Keyspace, user: &str, bucket: &str) -> Option<Rights> {
     let mut rights = all.rights(user, bucket)?;
-    // Rights on the store's own keys are others than those on a bucket.
+    // Permissions on the store's metadata keys must not apply to a bucket of the same name.
     if !rights.all && (bucket.is_empty() || keys::KINDS.contains(&bucket)) {
         (rights.read, rights.write) = (false, false);
     }
@@ -88,7 +89,8 @@ fn rights(all: &dyn Keyspace, user: &str, bucket: &str) -> Option<Rights> {
 }
 
 impl Hub {
-    /// The pair that a request must be signed with, if it says that it is with this access key.
+    /// Returns the key pair and identity against which to verify a request that claims this access
+    /// key.
     pub async fn signer(&self, access_key: Option<&str>) -> Outcome<(Access, Who)> {
         let known = self.cluster_pair().await?;
         let Some(access_key) = access_key.filter(|key| *key != known.access_key) else {
@@ -111,7 +113,7 @@ impl Hub {
         Ok(keys::decode(&pair)?)
     }
 
-    /// Looks up what tells the caller from earlier users of the same name.
+    /// Looks up the data that distinguishes the caller from earlier users of the same name.
     pub async fn identity<'a>(&self, who: &'a Who) -> Outcome<Identity<'a>> {
         let mark = match who.name() {
             Some(name) => self.keys.get(format!("{S3_USERS}{name}").into_bytes()).await?,
@@ -120,13 +122,13 @@ impl Hub {
         Ok(Identity { who, added_after: mark.map(|mark| keys::decode(&mark)).transpose()? })
     }
 
-    /// One of the cluster's users.
+    /// Looks up a user by name.
     pub fn user_named(&self, name: &str) -> Outcome<Who> {
         let rights = self.keys.rights(name, "").ok_or_else(|| no_user(name))?;
         Ok(Who::User(name.to_owned(), rights.number))
     }
 
-    /// A user's pair, and his number.
+    /// Returns a user's key pair and user number.
     pub async fn user(&self, user: &str) -> Outcome<Option<(Access, u64)>> {
         let Some(rights) = self.keys.rights(user, "") else { return Ok(None) };
         let secret = self.keys.get(keys::SECRET.into()).await?;
@@ -162,12 +164,12 @@ impl Who {
         }
     }
 
-    /// Whether he may do everything.
+    /// Returns whether the caller has full access.
     pub fn is_root(&self, hub: &Hub) -> bool {
         self.rights(hub, "").all
     }
 
-    /// Refuses who may not do everything.
+    /// Rejects a caller without full access.
     pub fn need_root(&self, hub: &Hub, what: &str) -> Outcome<()> {
         if self.is_root(hub) {
             return Ok(());
@@ -177,13 +179,13 @@ impl Who {
         Err(Refused::denied("AccessDenied", message))
     }
 
-    /// Whether he may know of a bucket.
+    /// Returns whether a bucket is visible to the caller.
     pub fn sees(&self, hub: &Hub, bucket: &str) -> bool {
         let rights = self.rights(hub, bucket);
         rights.read || rights.write
     }
 
-    /// Refuses whom no role allows to read, or to write, in a bucket; says which one does.
+    /// Checks that a role allows reading or writing the bucket, and describes the permission.
     pub fn permit(&self, hub: &Hub, bucket: &str, writes: bool) -> Outcome<String> {
         let Who::User(user, _) = self else {
             return match self {
@@ -204,13 +206,13 @@ impl Who {
         Err(Refused::denied("AccessDenied", message))
     }
 
-    /// The store, as he may change it: by his roles, or by the bucket's rules if they have let him in when
-    /// they had this revision.
+    /// Returns a hub whose commits are authorized as this caller: by roles, or by the bucket's
+    /// rules if they are still at revision `rules`.
     pub fn limit(&self, hub: Arc<Hub>, bucket: &str, rules: Option<i64>) -> Arc<Hub> {
         self.limit_pinned(hub, bucket, rules, Vec::new())
     }
 
-    /// The same, and the pinned objects can be changed only as long as they are what they were.
+    /// Like [`Self::limit`], but pinned objects can be written only while they are unchanged.
     pub fn limit_pinned(
         &self,
         hub: Arc<Hub>,
@@ -230,12 +232,12 @@ impl Who {
     }
 }
 
-/// The keyspace, as a user may change it.
+/// A keyspace view that authorizes each commit as one caller.
 struct Limited {
     hub: Arc<Hub>,
     who: Who,
     bucket: String,
-    /// The revision of the bucket's rules that allow this; `None`: only his roles can.
+    /// The revision of the bucket rules that authorized the request. With `None`, only roles apply.
     rules: Option<i64>,
     pins: Vec<Pin>,
 }

@@ -1,4 +1,4 @@
-//! Whether a bucket keeps versions, and listings of them.
+//! Bucket versioning configuration and version listings.
 
 use crate::error::{Outcome, Refused};
 use crate::history::{NULL, find_version, is_id};
@@ -52,19 +52,19 @@ pub async fn get(call: &Call) -> Outcome<Response<Body>> {
     Ok(xml_answer(xml))
 }
 
-/// What a page shows.
+/// A listing entry.
 enum Item {
     Version(Box<Entry>),
-    /// All versions of the keys that begin so.
+    /// A common prefix.
     Prefix(String),
 }
 
-/// Where a page begins.
+/// Returns a cursor positioned after the request's markers.
 async fn start(call: &Call, prefix: &str, delimiter: &str) -> Outcome<Walk> {
     let get = |name: &str| call.query.get(name).unwrap_or_default();
     let (key, id) = (get("key-marker"), get("version-id-marker"));
     let mut walk = Walk::new(&call.bucket, prefix);
-    // A prefix stands for all that begin so.
+    // Skip everything under a common prefix.
     if let Some(common) = common(key, prefix, delimiter) {
         walk.pass(common);
         return Ok(walk);
@@ -89,7 +89,7 @@ async fn start(call: &Call, prefix: &str, delimiter: &str) -> Outcome<Walk> {
     Ok(walk)
 }
 
-/// The next versions and prefixes, and whether there is more behind them.
+/// Returns the next page of versions and prefixes, and whether it is truncated.
 fn page(
     now: &dyn Snapshot,
     mut walk: Walk,
@@ -99,7 +99,7 @@ fn page(
     let mut shown = Vec::new();
     let mut few = first_read(delimiter);
     'pages: loop {
-        // One more than are shown says whether there is more.
+        // Read one extra to detect truncation.
         let entries = walk.next(now, few.min(most + 1 - shown.len()))?;
         if most == 0 || entries.is_empty() {
             return Ok((shown, false));
@@ -146,7 +146,7 @@ pub async fn list(call: &Call) -> Outcome<Response<Body>> {
     match shown.last().filter(|_| more) {
         Some(Item::Version(entry)) => {
             xml.text("NextKeyMarker", &show(&entry.key));
-            // Places of versions do not change, also where they are all called `null`.
+            // Use the position, which is stable even for a `null` version.
             xml.text("NextVersionIdMarker", &entry.head.place());
         }
         Some(Item::Prefix(prefix)) => {

@@ -1,4 +1,4 @@
-//! Goes through all versions of a bucket's objects: by key, and the newest of each key first.
+//! Iterates over all object versions in a bucket, by key and then newest first.
 
 use crate::error::Outcome;
 use crate::hub::Hub;
@@ -8,27 +8,27 @@ use crate::keyspace::{self as keys, Fault, Head, Snapshot, after, end_of};
 pub struct Entry {
     pub key: String,
     pub head: Head,
-    /// Where it is kept, and since when.
+    /// The key of the version's record.
     pub record: Vec<u8>,
     pub revision: i64,
-    /// There is no newer one of its key.
+    /// Whether this is the key's latest version.
     pub newest: bool,
 }
 
-/// How far somebody has come.
+/// A cursor over a bucket's versions.
 #[derive(Clone)]
 pub struct Walk {
     bucket: String,
-    /// The objects that are still to come: from a key on and before another.
+    /// The remaining half-open key range of current versions.
     objects: (Vec<u8>, Vec<u8>),
-    /// The same of the other versions.
+    /// The remaining half-open key range of noncurrent versions and delete markers.
     others: (Vec<u8>, Vec<u8>),
-    /// The key of the version that came last.
+    /// The object key of the last version returned.
     last: String,
 }
 
 impl Walk {
-    /// Of all keys that begin so.
+    /// Creates a cursor over all keys with this prefix.
     pub fn new(bucket: &str, prefix: &str) -> Walk {
         let (objects, others) = (keys::object(bucket, prefix), keys::versions(bucket, prefix));
         let (objects_end, others_end) = (end_of(&objects), end_of(&others));
@@ -41,31 +41,31 @@ impl Walk {
     }
 
     fn go_on_from(&mut self, objects: Vec<u8>, others: Vec<u8>) {
-        // Never back, nor before the prefix.
+        // Never move backwards or before the prefix.
         self.objects.0 = std::mem::take(&mut self.objects.0).max(objects);
         self.others.0 = std::mem::take(&mut self.others.0).max(others);
     }
 
-    /// Leaves out all keys that begin so.
+    /// Skips all keys with this prefix.
     pub fn pass(&mut self, prefix: &str) {
         let objects = end_of(&keys::object(&self.bucket, prefix));
         self.go_on_from(objects, end_of(&keys::versions(&self.bucket, prefix)));
     }
 
-    /// Leaves out all up to a key, and this one.
+    /// Skips all keys up to and including `key`.
     pub fn pass_key(&mut self, key: &str) {
         let objects = after(&keys::object(&self.bucket, key));
         self.go_on_from(objects, end_of(&keys::version(&self.bucket, key, "")));
     }
 
-    /// Leaves out all up to the version of a key that has this place.
+    /// Skips up to and including the version of `key` at `place`.
     pub fn pass_version(&mut self, key: &str, place: &str) {
         let objects = after(&keys::object(&self.bucket, key));
         self.go_on_from(objects, after(&keys::version(&self.bucket, key, place)));
         key.clone_into(&mut self.last);
     }
 
-    /// The same as [`Self::next`], of the present.
+    /// Runs [`Self::next`] against a current snapshot.
     pub async fn next_now(&mut self, hub: &Hub, most: usize) -> Outcome<Vec<Entry>> {
         let mut walk = self.clone();
         let read = move |now: &dyn Snapshot| Ok((walk.next(now, most)?, walk));
@@ -74,7 +74,7 @@ impl Walk {
         Ok(entries)
     }
 
-    /// The next versions, at most so many. None means that all came.
+    /// Returns up to `most` further versions. An empty result means the end.
     pub fn next(&mut self, now: &dyn Snapshot, most: usize) -> Result<Vec<Entry>, Fault> {
         let objects = now.page(&self.objects.0, &self.objects.1, most)?;
         let others = now.page(&self.others.0, &self.others.1, most)?;
@@ -83,7 +83,8 @@ impl Walk {
         let (mut object, mut other) = (objects.iter().peekable(), others.iter().peekable());
         let mut entries = Vec::new();
         while entries.len() < most {
-            // A page that ends may have a next one, which would come before what the other one has.
+            // Stop when either page runs out: its next page may sort before the other's remaining
+            // entries.
             let next_object = object.peek().map(|pair| key_of(&pair.key, before.0));
             let next_other = other.peek().map(|pair| {
                 let key = key_of(&pair.key, before.1);
@@ -102,7 +103,7 @@ impl Walk {
             };
             let newest = takes_object || self.last != key;
             let head: Head = keys::decode(pair)?;
-            // What is written from now on is newer, and does not come any more.
+            // Versions written from now on are newer, so the cursor skips them.
             self.pass_version(&key, &head.place());
             let (record, revision) = (pair.key.to_vec(), pair.revision);
             entries.push(Entry { key, head, record, revision, newest });

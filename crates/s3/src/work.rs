@@ -1,5 +1,4 @@
-//! What a node tells of its copies: how many it has, how full its disk is, and how far it is with
-//! those that it still has to make.
+//! A node's storage status: file counts, disk usage and repair progress.
 
 use crate::blob_id::BlobId;
 use crate::collect::QuarantineTotals;
@@ -14,32 +13,32 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// Copies that could not be made and are remembered; more are only counted as missing.
+/// The maximum number of failed repairs tracked. Further ones count only as missing.
 const LOST_MAX: usize = 100_000;
 
-/// Counts of a node's own work, since it started.
+/// A node's repair counters and state since startup.
 #[derive(Default)]
 pub struct Work {
-    /// Copies that were made again, and their bytes.
+    /// The number of files rebuilt.
     made: AtomicU64,
     bytes: AtomicU64,
-    /// Copies that this node is known to lack.
+    /// The number of queued repairs.
     missing: AtomicU64,
-    /// Copies that should be here, while it looks for all that are not; else 0.
+    /// The number of files that the node should hold while it is catching up, otherwise 0.
     wanted: AtomicU64,
-    /// Copies that moved to other nodes, so that all have their part.
+    /// The number of files moved to other nodes by rebalancing.
     moved: AtomicU64,
-    /// Bytes that objects may still use, and all of the disk.
+    /// The bytes available to objects.
     free: AtomicU64,
     disk: AtomicU64,
     scrub: Mutex<Scrub>,
-    /// Copies that could not be made, and since when that is known.
+    /// Failed repairs, with the time of the first failure.
     lost: Mutex<BTreeMap<BlobId, Instant>>,
     /// The results of the last survey and the last audit.
     quarantine: Mutex<QuarantineTotals>,
     audit: Mutex<Audit>,
     round_requested: AtomicBool,
-    /// Somebody has asked for a check of all copies.
+    /// Signals a scrub request.
     pub asked: Notify,
 }
 
@@ -66,12 +65,12 @@ impl Work {
         std::mem::replace(&mut *locked(&self.audit), audit)
     }
 
-    /// Whether some data is known to be lost, or may be.
+    /// Returns whether any data is known or suspected to be lost.
     pub fn suspects_loss(&self) -> bool {
         locked(&self.audit).unreadable > 0 || !self.lost().is_empty()
     }
 
-    /// Has the node compare its files with the records soon.
+    /// Requests an early repair round.
     pub fn request_round(&self) {
         self.round_requested.store(true, Relaxed);
     }
@@ -80,7 +79,7 @@ impl Work {
         self.round_requested.swap(false, Relaxed)
     }
 
-    /// Notes whether this node's copy is whole, or could not be made.
+    /// Records whether the local file is intact or its repair failed.
     pub fn has(&self, blob: BlobId, whole: bool) {
         let mut lost = self.lost();
         if whole {
@@ -90,12 +89,12 @@ impl Work {
         }
     }
 
-    /// For how long this node's copy could not be made; `None`: as far as is known, it is whole.
+    /// Returns how long the blob's repair has been failing, or `None` if no failure is known.
     pub fn lost_for(&self, blob: BlobId) -> Option<Duration> {
         self.lost().get(&blob).map(Instant::elapsed)
     }
 
-    /// Some of the copies that could not be made: those that follow this one, and then the first.
+    /// Returns up to `most` failed repairs following `after`, wrapping around.
     pub fn some_lost(&self, after: BlobId, most: usize) -> Vec<BlobId> {
         let lost = self.lost();
         let (first, next) = (lost.range(..=after), lost.range((Excluded(after), Unbounded)));
@@ -125,35 +124,35 @@ impl Work {
     }
 }
 
-/// What a node tells.
+/// A node's storage status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Status {
-    /// Files with a copy or a part of an object's data.
+    /// The number of replica and shard files.
     pub copies: u64,
-    /// What they take up.
+    /// The total size of these files.
     pub bytes: u64,
-    /// Bytes of the disk, and those that objects may still use.
+    /// The disk's size in bytes.
     pub disk: u64,
-    /// See `disk`.
+    /// The bytes available to objects.
     pub free: u64,
-    /// Copies that are to be made here.
+    /// The number of files awaiting repair.
     pub missing: u64,
-    /// Those of them that were tried and could not be made yet.
+    /// The number of missing files whose repair has failed so far.
     pub lost: u64,
-    /// Copies that were made again since the node started, because they were late, lost or damaged.
+    /// The number of late, lost or corrupt files rebuilt since startup.
     pub made: u64,
-    /// Their bytes.
+    /// The bytes rebuilt since startup.
     pub made_bytes: u64,
-    /// Copies that it has had moved to other nodes since then.
+    /// The number of files that this node has rebalanced since startup.
     pub moved: u64,
-    /// The last check of all its copies that somebody asked for.
+    /// The last on-demand scrub.
     pub scrub: Scrub,
     /// Files that no record refers to. They stay until an operator decides.
     pub quarantined: u64,
     /// Bytes of data in these files.
     pub quarantined_bytes: u64,
-    /// Those of these files that belong to the registry and were there before a restore.
+    /// Quarantined registry files that predate a restore.
     pub quarantined_image_files: u64,
     /// Objects whose data this node has found to be lost.
     pub unreadable: u64,
@@ -161,24 +160,24 @@ pub struct Status {
     pub unreadable_objects: Vec<String>,
 }
 
-/// A node of the cluster, as another one finds it.
+/// A node's status as seen from another node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeStatus {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Where its objects are.
+    /// The URL of the node's object store.
     pub url: String,
-    /// It was silent for so long that others make its copies.
+    /// Whether the node has been unreachable for so long that others rebuild its data.
     pub lost: bool,
-    /// `None`: it does not answer.
+    /// `None` if the node is unreachable.
     pub status: Option<Status>,
-    /// Why.
+    /// The error if `status` is `None`.
     pub why: String,
 }
 
 impl Hub {
-    /// What this node tells.
+    /// Returns this node's status.
     pub fn status(&self) -> Status {
         let (copies, bytes) = self.store.held();
         let (of, work) = (|count: &AtomicU64| count.load(Relaxed), &self.work);
@@ -204,7 +203,7 @@ impl Hub {
         }
     }
 
-    /// What all nodes tell, by name. `scrub`: they begin to read all their copies.
+    /// Returns the status of all nodes, sorted by name. `scrub` also starts a scrub on each.
     pub async fn statuses(&self, scrub: bool) -> Result<Vec<NodeStatus>, String> {
         let nodes = self.peers.nodes().await.map_err(|e| format!("{e:?}"))?;
         let ask = |(name, node): (String, crate::keyspace::Node)| async move {

@@ -1,4 +1,4 @@
-//! The little XML that S3 needs: a writer, and a strict reader of small documents.
+//! Minimal XML for S3: a writer, and a strict parser for small documents.
 
 use crate::access::Owner;
 use crate::buckets::OWNER;
@@ -6,24 +6,25 @@ use crate::error::{Outcome, Refused};
 use std::fmt::Write;
 
 const NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
-/// Elements within elements of a request; S3 needs three.
+/// The maximum nesting depth of a request. S3 needs three levels.
 const DEPTH_MAX: usize = 8;
-/// Tags of a request: each takes far more room in memory than in the text. 10,000 parts need 180,000.
+/// The maximum number of tags per request, since a parsed tag needs far more memory than its text.
+/// 10,000 parts need 180,000.
 const TAGS_MAX: usize = 250_000;
 
-/// A document that is being written.
+/// An XML writer.
 pub struct Xml {
     out: String,
     open: Vec<&'static str>,
 }
 
 impl Xml {
-    /// With S3's namespace, as results have it.
+    /// Starts a document with S3's namespace, as used for results.
     pub fn new(root: &'static str) -> Xml {
         Xml::root(root, &format!(" xmlns=\"{NAMESPACE}\""))
     }
 
-    /// Without it, as errors are.
+    /// Starts a document without a namespace, as used for errors.
     pub fn bare(root: &'static str) -> Xml {
         Xml::root(root, "")
     }
@@ -33,14 +34,14 @@ impl Xml {
         Xml { out: format!("{declared}<{root}{attributes}>"), open: vec![root] }
     }
 
-    /// Begins an element.
+    /// Opens an element.
     pub fn open(&mut self, name: &'static str) -> &mut Xml {
         let _ = write!(self.out, "<{name}>");
         self.open.push(name);
         self
     }
 
-    /// Ends the one begun last.
+    /// Closes the innermost open element.
     pub fn close(&mut self) -> &mut Xml {
         if let Some(name) = self.open.pop() {
             let _ = write!(self.out, "</{name}>");
@@ -48,7 +49,7 @@ impl Xml {
         self
     }
 
-    /// An element with a text, whatever is in it.
+    /// Writes an element with escaped text.
     pub fn text(&mut self, name: &str, text: &str) -> &mut Xml {
         let _ = write!(self.out, "<{name}>");
         self.inner(text);
@@ -56,7 +57,7 @@ impl Xml {
         self
     }
 
-    /// A text directly in the element that is open.
+    /// Writes escaped text into the open element.
     pub fn inner(&mut self, text: &str) -> &mut Xml {
         for c in text.chars() {
             match c {
@@ -73,13 +74,13 @@ impl Xml {
         self
     }
 
-    /// Who owns or has begun something; `None`: the cluster.
+    /// Writes an owner or initiator element. `None` means the cluster.
     pub fn owner(&mut self, element: &'static str, owner: &Owner) -> &mut Xml {
         let name = owner.as_deref().unwrap_or(OWNER);
         self.open(element).text("ID", name).text("DisplayName", name).close()
     }
 
-    /// Who has a permission. Clients go by the type in its attribute.
+    /// Writes a user grantee, with the type attribute that clients need.
     pub fn grantee(&mut self, user: &str) -> &mut Xml {
         let kind =
             "xmlns:xsi=\"http://www.w3.org/2001/XMLSchema-instance\" xsi:type=\"CanonicalUser\"";
@@ -89,7 +90,7 @@ impl Xml {
         self
     }
 
-    /// The same of a group of people.
+    /// Writes a group grantee.
     pub fn group(&mut self, uri: &str) -> &mut Xml {
         let kind = "xmlns:xsi=\"http://www.w3.org/2001/XMLSchema-instance\" xsi:type=\"Group\"";
         let _ = write!(self.out, "<Grantee {kind}>");
@@ -98,13 +99,13 @@ impl Xml {
         self
     }
 
-    /// An element with a number or the like.
+    /// Writes an element with an unescaped value, such as a number.
     pub fn value(&mut self, name: &str, value: impl std::fmt::Display) -> &mut Xml {
         let _ = write!(self.out, "<{name}>{value}</{name}>");
         self
     }
 
-    /// The whole document.
+    /// Closes all open elements and returns the document.
     pub fn finish(mut self) -> String {
         while !self.open.is_empty() {
             self.close();
@@ -113,35 +114,35 @@ impl Xml {
     }
 }
 
-/// An element of a document that was read.
+/// A parsed XML element.
 #[derive(Default, Debug, PartialEq, Eq)]
 pub struct Element {
-    /// Its name, without a prefix.
+    /// The name, without a namespace prefix.
     pub name: String,
-    /// All text directly in it.
+    /// The text directly inside the element.
     pub text: String,
-    /// The elements in it.
+    /// The child elements.
     pub children: Vec<Element>,
 }
 
 impl Element {
-    /// The first child of this name.
+    /// Returns the first child with this name.
     pub fn child(&self, name: &str) -> Option<&Element> {
         self.children.iter().find(|child| child.name == name)
     }
 
-    /// Its text.
+    /// Returns a child's trimmed text.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.child(name).map(|child| child.text.trim())
     }
 
-    /// The same without trimming: a key may begin or end with blanks.
+    /// Returns a child's untrimmed text, since keys may begin or end with spaces.
     pub fn exact(&self, name: &str) -> Option<&str> {
         self.child(name).map(|child| child.text.as_str())
     }
 }
 
-/// Reads a document whose root has this name.
+/// Parses a document whose root element must be `root`.
 pub fn read(text: &[u8], root: &str) -> Outcome<Element> {
     let malformed = |why: &str| Refused::bad("MalformedXML", format!("In the request: {why}."));
     let text = std::str::from_utf8(text).map_err(|_| malformed("it is not UTF-8"))?;
@@ -156,7 +157,7 @@ fn parse(mut rest: &str) -> Result<Element, String> {
     if rest.matches('<').nth(TAGS_MAX).is_some() {
         return Err(format!("there are more than {TAGS_MAX} tags"));
     }
-    // Below the elements that are open stands one that receives the root.
+    // The bottom of the stack is a placeholder that receives the root.
     let mut open = vec![Element::default()];
     while let Some(at) = rest.find('<') {
         let (text, tag) = rest.split_at(at);
@@ -202,7 +203,7 @@ fn parse(mut rest: &str) -> Result<Element, String> {
     document.children.pop().ok_or_else(|| "there is no element".into())
 }
 
-/// The name in a tag, without attributes and prefix.
+/// Returns a tag's name without attributes or namespace prefix.
 fn local(tag: &str) -> &str {
     let name = tag.split_ascii_whitespace().next().unwrap_or_default();
     name.rsplit(':').next().unwrap_or_default()

@@ -1,4 +1,4 @@
-//! ACLs: who has been granted what, in documents, headers and by the names of canned ones.
+//! ACLs as XML documents, grant headers and canned ACLs.
 
 use crate::buckets::OWNER;
 use crate::error::{Outcome, Refused};
@@ -9,27 +9,27 @@ use http::HeaderMap;
 use serde::{Deserialize, Serialize};
 
 const CANNED: &str = "x-amz-acl";
-/// Headers begin so that name who has a permission.
+/// The prefix of grant headers.
 const GRANT: &str = "x-amz-grant-";
 /// S3's limit.
 const GRANTS_MAX: usize = 100;
 const GROUPS: &str = "http://acs.amazonaws.com/groups/";
 
-/// Who has been granted something.
+/// The recipient of a grant.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Grantee {
-    /// Whoever has the cluster's key pair, which owns all buckets.
+    /// The holder of the cluster's key pair, which owns all buckets.
     Cluster,
     /// One of the cluster's users.
     User(String),
-    /// Whoever signs his requests.
+    /// Any authenticated caller.
     Users,
-    /// Without a signature, too.
+    /// Any caller, including anonymous ones.
     Everybody,
 }
 
-/// What an ACL can allow.
+/// An ACL permission.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Permission {
@@ -49,7 +49,7 @@ impl Permission {
         Permission::FullControl,
     ];
 
-    /// As documents name it.
+    /// Returns the name used in XML.
     pub fn name(self) -> &'static str {
         match self {
             Permission::Read => "READ",
@@ -61,12 +61,12 @@ impl Permission {
     }
 }
 
-/// One line of an ACL.
+/// One ACL entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Grant {
     pub to: Grantee,
     pub may: Permission,
-    /// The grantee's user number when the grant was made; 0 if that is no user, or not known.
+    /// The grantee's user number at the time of the grant, or 0 if unknown or not a user.
     #[serde(default, skip_serializing_if = "is_default")]
     pub number: u64,
 }
@@ -88,7 +88,7 @@ impl Grant {
     }
 }
 
-/// Who owns a thing: one of the cluster's users, or the cluster.
+/// The owner of a resource: a user, or `None` for the cluster.
 pub type Owner = Option<String>;
 
 impl Grantee {
@@ -96,18 +96,18 @@ impl Grantee {
         owner.clone().map_or(Grantee::Cluster, Grantee::User)
     }
 
-    /// Whether this is for everybody, or for everybody who signs.
+    /// Returns whether this is the group of all callers or of all authenticated callers.
     pub fn is_public(&self) -> bool {
         matches!(self, Grantee::Users | Grantee::Everybody)
     }
 }
 
-/// Whether an ACL gives anything to people whom it does not name.
+/// Returns whether an ACL has a public grant.
 pub fn is_public(grants: &[Grant]) -> bool {
     grants.iter().any(|grant| grant.to.is_public())
 }
 
-/// Finds out whether the cluster has a user of this name.
+/// A callback that returns whether a user exists.
 pub type Knows<'a> = &'a dyn Fn(&str) -> bool;
 
 fn of_id(id: &str, knows: Knows<'_>) -> Outcome<Grantee> {
@@ -142,7 +142,7 @@ fn of_group(uri: &str) -> Outcome<Grantee> {
     }
 }
 
-/// The grants of a canned ACL. `None`: the owner has all rights, and nobody else has any.
+/// Returns the grants of a canned ACL. `None` means private.
 fn canned(name: &str, owner: &Owner, of_object: bool) -> Outcome<Option<Vec<Grant>>> {
     let others: &[(Grantee, Permission)] = match name {
         "private" => &[],
@@ -151,7 +151,7 @@ fn canned(name: &str, owner: &Owner, of_object: bool) -> Outcome<Option<Vec<Gran
             &[(Grantee::Everybody, Permission::Read), (Grantee::Everybody, Permission::Write)]
         }
         "authenticated-read" => &[(Grantee::Users, Permission::Read)],
-        // Buckets belong to the cluster, so does an object that it has written.
+        // The cluster owns all buckets, and the objects that it wrote.
         "bucket-owner-read" | "bucket-owner-full-control" if !of_object || owner.is_none() => &[],
         "bucket-owner-read" => &[(Grantee::Cluster, Permission::Read)],
         "bucket-owner-full-control" => &[(Grantee::Cluster, Permission::FullControl)],
@@ -171,7 +171,7 @@ fn canned(name: &str, owner: &Owner, of_object: bool) -> Outcome<Option<Vec<Gran
     Ok(Some(all.map(|(to, may)| Grant::new(to, may)).collect()))
 }
 
-/// Who has a permission by a header: `id="ann", uri="http://..."`.
+/// Parses a grant header's value: `id="ann", uri="http://..."`.
 fn listed(text: &str, may: Permission, knows: Knows<'_>) -> Outcome<Vec<Grant>> {
     let one = |text: &str| {
         let (kind, value) = text.trim().split_once('=').unwrap_or_default();
@@ -191,16 +191,16 @@ fn listed(text: &str, may: Permission, knows: Knows<'_>) -> Outcome<Vec<Grant>> 
     text.split(',').map(one).collect()
 }
 
-/// What the headers of a request say of the ACL of something that has this owner.
+/// The ACL specified by a request's headers.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Given {
-    /// Nothing.
+    /// No ACL headers.
     Nothing,
-    /// That only its owner has rights, or these grants.
+    /// These grants, or `None` for private.
     Acl(Option<Vec<Grant>>),
 }
 
-/// Reads them.
+/// Parses the ACL headers for a resource with this owner.
 pub fn of_headers(
     headers: &HeaderMap,
     owner: &Owner,
@@ -238,7 +238,7 @@ fn few(grants: Vec<Grant>) -> Outcome<Vec<Grant>> {
     }
 }
 
-/// The same of a document, and whom it names as the owner.
+/// Parses an ACL document into its grants and the owner that it names.
 pub fn of_document(document: &Element, knows: Knows<'_>) -> Outcome<(Vec<Grant>, Option<String>)> {
     let malformed = |why: &str| Refused::bad("MalformedACLError", format!("In the ACL {why}."));
     let list = document.child("AccessControlList");
@@ -261,7 +261,7 @@ pub fn of_document(document: &Element, knows: Knows<'_>) -> Outcome<(Vec<Grant>,
     Ok((few(grants.collect::<Outcome<_>>()?)?, owner))
 }
 
-/// The document that shows an ACL.
+/// Renders an ACL as XML.
 pub fn show(grants: Option<&[Grant]>, owner: &Owner) -> Xml {
     let own = [Grant::new(Grantee::of_owner(owner), Permission::FullControl)];
     let mut xml = Xml::new("AccessControlPolicy");

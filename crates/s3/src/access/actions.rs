@@ -1,13 +1,13 @@
-//! What requests do, as policies name it, and which right of an ACL allows that.
+//! Maps requests to policy actions, and actions to ACL permissions.
 
 use super::acl::Permission;
 use http::Method;
 
-/// Methods, the parameter that makes an operation of a request, and its action. Behind it stands the
-/// action for a version that is named, if that is another one.
+/// The HTTP methods, the subresource parameter, the action, and the action for a specific version
+/// if it differs.
 type Row = (&'static str, &'static str, &'static str, &'static str);
 
-/// `GET` stands for `HEAD`, too.
+/// Bucket actions. `GET` also covers `HEAD`.
 const OF_BUCKETS: [Row; 36] = [
     ("GET", "", "ListBucket", ""),
     ("PUT", "", "CreateBucket", ""),
@@ -66,10 +66,10 @@ const OF_OBJECTS: [Row; 17] = [
     ("DELETE", "uploadId", "AbortMultipartUpload", ""),
 ];
 
-/// Removing or shortening what is kept in governance mode. A header asks for it.
+/// The action for removing or shortening governance-mode retention, which a header requests.
 pub const BYPASS: &str = "BypassGovernanceRetention";
 
-/// The action of a request for a bucket or, with a key, for an object. `None`: no policy can name it.
+/// Returns the action of a bucket or object request, or `None` if policies cannot name it.
 pub fn of(method: &Method, named: &str, of_object: bool, version: bool) -> Option<&'static str> {
     let method = if method == Method::HEAD { "GET" } else { method.as_str() };
     let rows: &[Row] = if of_object { &OF_OBJECTS } else { &OF_BUCKETS };
@@ -82,7 +82,7 @@ pub fn of(method: &Method, named: &str, of_object: bool, version: bool) -> Optio
     })
 }
 
-/// All actions, each with whether it is about objects.
+/// Returns all actions, each with whether it applies to objects.
 pub fn all() -> impl Iterator<Item = (&'static str, bool)> {
     let names = |row: &Row| [row.2, row.3];
     let of_buckets = OF_BUCKETS.iter().flat_map(names).map(|name| (name, false));
@@ -90,19 +90,19 @@ pub fn all() -> impl Iterator<Item = (&'static str, bool)> {
     of_buckets.chain(of_objects).chain([(BYPASS, true)]).filter(|(name, _)| !name.is_empty())
 }
 
-/// Whether it only reads.
+/// Returns whether an action is read-only.
 pub fn reads(action: &str) -> bool {
     action.starts_with("Get") || action.starts_with("List")
 }
 
-/// Whose ACL may allow an action.
+/// The resource whose ACL can allow an action.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Of {
     Bucket,
     Object,
 }
 
-/// The right that allows an action, if one does.
+/// Returns the ACL permission that allows an action, if any.
 pub fn permission(action: &str) -> Option<(Of, Permission)> {
     Some(match action {
         "ListBucket" | "ListBucketVersions" | "ListBucketMultipartUploads" => {

@@ -1,4 +1,4 @@
-//! The requests that read and set a bucket's rules and ACLs.
+//! Handlers for bucket policies, ACLs, public access blocks and ownership controls.
 
 use super::acl::{self, Given, Grant, Grantee, Owner};
 use super::policy::Policy;
@@ -21,27 +21,27 @@ use serde::{Deserialize, Serialize};
 use synod_coord::txn::{is_there, written_at};
 use synod_http::Body;
 
-/// S3's limit for a policy; 100 grants take less.
+/// S3's size limit for a policy. An ACL with 100 grants is smaller.
 const DOCUMENT_MAX: usize = 20 << 10;
-/// Each failure means that somebody else has changed the same rules.
+/// The retry limit for conflicting updates of the rules.
 const TRIES_MAX: usize = 200;
 const CANNED: &str = "x-amz-acl";
 const TO_OWNER: &str = "bucket-owner-full-control";
-/// What is explained of an object.
+/// The actions that `explain` reports on.
 const ACTIONS: [&str; 3] = ["GetObject", "PutObject", "DeleteObject"];
 
-/// Whether somebody may do something with an object, and why.
+/// An authorization decision for one action on an object.
 #[derive(Serialize, Deserialize, Debug)]
 pub struct Right {
-    /// As policies name it.
+    /// The policy action name.
     pub action: String,
-    /// Whether he may.
+    /// Whether the action is allowed.
     pub allowed: bool,
-    /// Which rule says so.
+    /// The deciding rule.
     pub rule: String,
 }
 
-/// What a user may do with the object that is asked for; without a name, what everybody may.
+/// Returns a user's permissions on the requested object. An empty name means anonymous.
 pub async fn rights(call: &Call, user: &str) -> Outcome<Vec<Right>> {
     let who = match user {
         "" => Who::Anybody,
@@ -58,7 +58,7 @@ pub async fn rights(call: &Call, user: &str) -> Outcome<Vec<Right>> {
     Ok(all)
 }
 
-/// Changes a bucket's rules.
+/// Updates a bucket's access rules, retrying on conflicts.
 async fn change(call: &Call, set: impl Fn(&mut Rules) -> Outcome<()>) -> Outcome<()> {
     for _ in 0..TRIES_MAX {
         need_bucket(&call.hub, &call.bucket).await?;
@@ -94,7 +94,7 @@ fn number_of(hub: &Hub, user: &str) -> Option<u64> {
     hub.keys.rights(user, "").map(|rights| rights.number)
 }
 
-/// Binds each grant to the user who has its name now.
+/// Binds each grant to the current user of that name.
 fn bound(hub: &Hub, mut grants: Option<Vec<Grant>>) -> Option<Vec<Grant>> {
     for grant in grants.iter_mut().flatten() {
         if let Grantee::User(name) = &grant.to {
@@ -105,7 +105,7 @@ fn bound(hub: &Hub, mut grants: Option<Vec<Grant>>) -> Option<Vec<Grant>> {
 }
 
 impl Rules {
-    /// Refuses an ACL that the bucket does not take.
+    /// Rejects an ACL that the bucket's settings forbid.
     fn take(&self, grants: Option<&[Grant]>) -> Outcome<()> {
         if self.ownership == Some(Ownership::BucketOwnerEnforced) {
             let message =
@@ -120,7 +120,7 @@ impl Rules {
     }
 }
 
-/// Who owns a new object, and the ACL that its request gives it.
+/// Returns a new object's owner and requested ACL.
 pub async fn of_new_object(call: &Call) -> Outcome<(Owner, Option<Vec<Grant>>)> {
     let rules = Access::read(&call.hub, &call.bucket).await?.rules;
     let writer = call.who.name().map(str::to_owned);
@@ -142,7 +142,7 @@ pub async fn of_new_object(call: &Call) -> Outcome<(Owner, Option<Vec<Grant>>)> 
     }
 }
 
-/// The rules that a new bucket is given with its request.
+/// Returns the access rules requested for a new bucket.
 pub fn of_new_bucket(call: &Call) -> Outcome<Rules> {
     let ownership = call.header("x-amz-object-ownership").map(ownership).transpose()?;
     let mut rules = Rules { ownership, ..Rules::default() };
@@ -155,7 +155,7 @@ pub fn of_new_bucket(call: &Call) -> Outcome<Rules> {
     Ok(rules)
 }
 
-/// Gives a bucket that is made again the ACL of the new request.
+/// Applies the requested ACL when an existing bucket is created again.
 pub async fn renew(call: &Call, new: &Rules) -> Outcome<()> {
     let access = Access::read(&call.hub, &call.bucket).await?;
     if access.rules.grants == new.grants {
@@ -172,7 +172,7 @@ pub async fn renew(call: &Call, new: &Rules) -> Outcome<()> {
     change(call, set).await
 }
 
-/// The ACL in a request for something with this owner.
+/// Parses the ACL from the request's headers or body.
 fn given(call: &Call, list: Option<&Element>, owner: &Owner) -> Outcome<Option<Vec<Grant>>> {
     let knows = knows(&call.hub);
     let of_headers = acl::of_headers(&call.head.headers, owner, !call.key.is_empty(), &knows)?;
@@ -241,7 +241,7 @@ pub async fn set_policy(call: &Call, body: Incoming, checked: Checked) -> Outcom
     let text = payload.whole(DOCUMENT_MAX).await?;
     let text = String::from_utf8(text.to_vec());
     let text = text.map_err(|_| policy::malformed("it is no text"))?;
-    // The users that it names may have been added at another node a moment ago.
+    // The policy may name users that were just created through another node.
     call.hub.keys.barrier().await?;
     let policy = Policy::accept(&call.bucket, &text, |name| number_of(&call.hub, name))?;
     let is_public = policy.statements().any(policy::Statement::is_public);
@@ -282,7 +282,7 @@ pub async fn remove_policy(call: &Call) -> Outcome<Response<Body>> {
     remove(call, |rules| (rules.policy, rules.policy_number) = (None, None)).await
 }
 
-/// GetBucketPolicyStatus: whether policy or ACL open the bucket to people whom they do not name.
+/// GetBucketPolicyStatus: reports whether the policy or ACL makes the bucket public.
 pub async fn policy_status(call: &Call) -> Outcome<Response<Body>> {
     need_bucket(&call.hub, &call.bucket).await?;
     let access = Access::read(&call.hub, &call.bucket).await?;

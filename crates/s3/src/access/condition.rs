@@ -1,6 +1,6 @@
-//! Conditions of a policy's statements.
+//! Conditions in policy statements.
 //!
-//! **Invariant**: a condition that cannot be judged here is refused when the policy is set.
+//! **Invariant**: a condition that cannot be evaluated is rejected when the policy is set.
 
 use super::pattern::{is_like_for, unknown_variable};
 use super::policy::malformed;
@@ -10,7 +10,7 @@ use serde_json::Value;
 use std::cmp::Ordering;
 use std::net::IpAddr;
 
-/// What is known of a request, as conditions name it in lower case.
+/// The supported condition keys, in lowercase.
 const KEYS: [&str; 22] = [
     "aws:currenttime",
     "aws:epochtime",
@@ -37,12 +37,12 @@ const KEYS: [&str; 22] = [
 ];
 /// Its value is `BUCKET/KEY`, decoded, without a leading slash and without a version.
 pub const COPY_SOURCE: &str = "s3:x-amz-copy-source";
-/// Behind these stands the name of a tag, in which capitals count.
+/// Prefixes that are followed by a case-sensitive tag name.
 pub const OBJECT_TAG: &str = "s3:existingobjecttag/";
 pub const REQUEST_TAG: &str = "s3:requestobjecttag/";
 pub const REQUEST_TAG_KEYS: &str = "s3:requestobjecttagkeys";
 
-/// How values are compared.
+/// A comparison type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum How {
     Text,
@@ -52,7 +52,7 @@ enum How {
     Date(&'static [Ordering]),
     Truth,
     Address,
-    /// Whether the request has no such thing.
+    /// Tests whether the key is absent.
     Missing,
 }
 
@@ -62,7 +62,7 @@ const MORE: &[Ordering] = &[Ordering::Greater];
 const AT_MOST: &[Ordering] = &[Ordering::Less, Ordering::Equal];
 const AT_LEAST: &[Ordering] = &[Ordering::Greater, Ordering::Equal];
 
-/// Each with whether it holds where the values do not fit.
+/// Each operator's name, comparison and whether it is negated.
 const OPERATORS: [(&str, How, bool); 22] = [
     ("StringEquals", How::Text, false),
     ("StringNotEquals", How::Text, true),
@@ -88,30 +88,30 @@ const OPERATORS: [(&str, How, bool); 22] = [
     ("Null", How::Missing, false),
 ];
 
-/// How many of the request's values must fit, if there may be several.
+/// The set operator for multivalued keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Many {
     Any,
     All,
 }
 
-/// One condition: a key with the values that it may have.
+/// One condition: an operator, a key and its values.
 #[derive(Debug)]
 pub struct Condition {
     how: How,
     negated: bool,
-    /// It also holds if the request has no such thing.
+    /// Whether the condition also holds when the key is absent.
     if_exists: bool,
     many: Option<Many>,
-    /// In lower case up to the name of a tag.
+    /// The condition key, in lowercase except for a tag name.
     pub key: String,
     values: Vec<String>,
 }
 
-/// The values that a request has for a key; none: it has no such thing.
+/// A lookup of a request's values for a key. The result is empty if the key is absent.
 pub type Facts<'a> = &'a dyn Fn(&str) -> Vec<String>;
 
-/// Reads all conditions of a statement.
+/// Parses a statement's `Condition` block.
 pub fn read(block: &Value) -> Outcome<Vec<Condition>> {
     let wrong = || malformed("a Condition is not {\"OPERATOR\": {\"KEY\": VALUES}}");
     let mut all = Vec::new();
@@ -176,7 +176,7 @@ impl Condition {
         Ok(Condition { how, negated, if_exists, many, key, values })
     }
 
-    /// Whether a request is as this says.
+    /// Evaluates the condition against a request.
     pub fn holds(&self, facts: Facts<'_>) -> bool {
         let found = facts(&self.key);
         if self.how == How::Missing {
@@ -188,7 +188,7 @@ impl Condition {
                 != self.negated
         };
         match (found.is_empty(), self.many) {
-            // Set operators range over the request's values, whatever the operator says of each.
+            // Set operators quantify over the request's values, regardless of negation.
             (true, Some(many)) => many == Many::All,
             (true, None) => self.if_exists || self.negated,
             (false, Some(Many::All)) => found.iter().all(fits),
@@ -225,7 +225,8 @@ impl Condition {
         }
     }
 
-    /// Whether it leaves only people who are named: one that does not still lets everybody in.
+    /// Returns whether the condition limits access to specific users or networks, which makes its
+    /// statement non-public.
     pub fn is_narrow(&self) -> bool {
         let few = |value: &String| match self.how {
             How::Address => Network::of(value).is_some_and(|network| network.is_small()),
@@ -237,18 +238,18 @@ impl Condition {
         names && self.demands_value() && self.values.iter().all(few)
     }
 
-    /// Returns whether it holds only for requests that have the key, with a value that it lists.
+    /// Returns whether the condition requires the key to be present with a listed value.
     pub fn demands_value(&self) -> bool {
         !self.negated && !self.if_exists && self.many != Some(Many::All) && self.how != How::Missing
     }
 
-    /// Returns whether it names a version of a copy's source, which is never compared.
+    /// Returns whether the condition names a version of the copy source, which is never compared.
     pub fn names_source_version(&self) -> bool {
         self.key == COPY_SOURCE && self.values.iter().any(|value| value.contains("?versionId="))
     }
 }
 
-/// Whether a text is that value, which may name the user.
+/// Compares `found` with `value` after substituting `${aws:username}`.
 fn is_same(value: &str, found: &str, user: Option<&str>) -> bool {
     match (value.contains("${"), user) {
         (false, _) => value == found,
@@ -257,13 +258,13 @@ fn is_same(value: &str, found: &str, user: Option<&str>) -> bool {
     }
 }
 
-/// A time in ms since 1970, from a date or from seconds.
+/// Parses an ISO date or Unix seconds into Unix ms.
 fn date(text: &str) -> Option<u64> {
     let seconds = || text.parse::<u64>().ok()?.checked_mul(1_000);
     time::of_iso(text).or_else(seconds)
 }
 
-/// Addresses that begin with the same bits.
+/// A CIDR block.
 #[derive(Clone, Copy)]
 struct Network {
     first: IpAddr,
@@ -288,7 +289,7 @@ impl Network {
         differ.checked_shr(most - self.bits).unwrap_or_default() == 0
     }
 
-    /// S3 takes larger ones for everybody.
+    /// Returns whether the block is narrow enough for S3 to consider it non-public.
     fn is_small(self) -> bool {
         self.bits >= if self.first.is_ipv4() { 8 } else { 32 }
     }

@@ -1,4 +1,4 @@
-//! The values that a request has for the condition keys of a policy.
+//! A request's values for policy condition keys.
 
 use super::condition::{COPY_SOURCE, OBJECT_TAG, REQUEST_TAG, REQUEST_TAG_KEYS};
 use crate::router::Call;
@@ -7,18 +7,18 @@ use crate::users::Who;
 use crate::{copy, time};
 use synod_http::Caller;
 
-/// A request, and the object that it is about.
+/// A request and its target object.
 pub struct Facts<'a> {
     pub call: &'a Call,
     pub who: &'a Who,
-    /// The version in question, which for a copy's source or in `DeleteObjects` is not in the URL.
+    /// The target version, which is not in the URL for a copy source or in `DeleteObjects`.
     pub version: Option<&'a str>,
     /// The tags of the existing object.
     pub tags: Option<&'a Tags>,
 }
 
 impl Facts<'_> {
-    /// Returns the values of a key in lower case; none if the request lacks it.
+    /// Returns the values of a lowercase key, or none if the request lacks the key.
     pub fn get(&self, key: &str) -> Vec<String> {
         let call = self.call;
         let caller = call.head.extensions.get::<Caller>();
@@ -58,8 +58,8 @@ impl Facts<'_> {
     }
 }
 
-/// Returns whether the request gives a new object tags. A copy ignores the header unless it is
-/// told to replace the source's tags.
+/// Returns whether the request tags a new object. A copy ignores the header unless its tagging
+/// directive is `REPLACE`.
 pub fn sets_tags(call: &Call) -> bool {
     let headers = &call.head.headers;
     let is_ignored = headers.contains_key("x-amz-copy-source")

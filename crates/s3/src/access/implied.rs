@@ -1,4 +1,4 @@
-//! The actions that a request needs beside its own, because of what its headers ask for.
+//! Additional actions that a request's headers imply.
 
 use super::condition::REQUEST_TAG;
 use super::facts::sets_tags;
@@ -11,15 +11,15 @@ use crate::router::{Call, operation_in};
 pub struct Property {
     /// The action that sets the property of an existing object.
     pub action: &'static str,
-    /// The start of the condition keys that describe the property. A statement that allows
-    /// `s3:PutObject` only for certain values of it allows these values. Empty: there are none.
+    /// The prefix of the property's condition keys, or empty if there are none. A statement that
+    /// allows `s3:PutObject` only for certain values also allows setting those values.
     pub condition: String,
     /// Whether `WRITE` in the bucket's ACL allows it.
     pub by_acl: bool,
 }
 
 impl Property {
-    /// The tags of a new object.
+    /// Returns the property for a new object's tags.
     pub fn tags() -> Property {
         let condition = REQUEST_TAG.trim_end_matches('/').to_owned();
         Property { action: "PutObjectTagging", condition, by_acl: true }
@@ -44,7 +44,7 @@ fn properties(call: &Call) -> Vec<Property> {
     all
 }
 
-/// Refuses a request whose own action is allowed if it implies one that is not.
+/// Rejects a request that implies a forbidden action, even though its main action is allowed.
 pub async fn check(access: &Access, call: &Call, wanted: Wanted<'_>) -> Outcome<()> {
     let action = wanted.action;
     // The parts of an upload and its completion set no properties.
@@ -54,7 +54,7 @@ pub async fn check(access: &Access, call: &Call, wanted: Wanted<'_>) -> Outcome<
         }
     }
     let changes = matches!(action, "PutObject" | "DeleteObject" | "DeleteObjectVersion");
-    // The outcome of such a write tells the object's ETag.
+    // The outcome of a conditional write reveals the object's ETag.
     let compares = changes && call.header("if-match").is_some_and(|tag| tag.trim() != "*");
     if compares || action.ends_with("Attributes") {
         let version = wanted.version.filter(|_| action != "PutObject");

@@ -68,7 +68,7 @@ impl<'a> Judge<'a> {
     pub fn verdict(&self) -> Verdict {
         let Wanted { action, key, .. } = self.wanted;
         self.decide(action, key, || {
-            // Who may not list is not told what is missing.
+            // Do not reveal that an object is missing to a caller who may not list the bucket.
             if self.object.is_none() && ["GetObject", "GetObjectVersion"].contains(&action) {
                 return self.decide("ListBucket", "", || self.by_policy_or_acl("ListBucket", ""));
             }
@@ -76,8 +76,7 @@ impl<'a> Judge<'a> {
         })
     }
 
-    /// Decides whether a new object may get a property. The ACL of the object that it replaces
-    /// has no say.
+    /// Decides whether a new object may get a property. The overwritten object's ACL is ignored.
     pub fn of_property(&self, property: &Property) -> Verdict {
         self.decide(property.action, self.wanted.key, || self.property_by_policy_or_acl(property))
     }
@@ -193,8 +192,8 @@ impl<'a> Judge<'a> {
         if self.upload.as_ref().is_some_and(|upload| !began(upload)) {
             return foreign("upload");
         }
-        // Anonymous writers own nothing, so a bucket that is open to them has no owners to protect
-        // from each other: there, a put replaces any object.
+        // Anonymous writers own nothing, so a publicly writable bucket has no owners to protect
+        // from each other, and a put may replace any object.
         let is_open = self.bucket_grants(Permission::Write).any(|g| g.to == Grantee::Everybody);
         if !(action == "DeleteObject" || action == "PutObject" && !is_open) {
             return verdict;

@@ -1,10 +1,10 @@
-//! Who may do what with a bucket and its objects. Roles, the bucket's policy and ACLs give one answer:
-//! a statement that denies decides first, and then one rule that allows is enough.
+//! Authorization for buckets and objects. Roles, the bucket policy and ACLs combine into one
+//! decision: an explicit deny wins, and otherwise any one allow suffices.
 //!
 //! **Invariants**
-//! - Who may do everything can read and remove a policy that denies him everything else.
-//! - What a user writes by a policy or an ACL is agreed on only if the bucket's rules are still those by
-//!   which he was let in.
+//! - Root can always read and delete a policy, even one that denies root everything else.
+//! - A write authorized by a policy or ACL commits only if the bucket's rules are unchanged since
+//!   authorization.
 
 mod acl;
 mod actions;
@@ -39,24 +39,24 @@ use serde::{Deserialize, Serialize};
 
 /// The name of the setting.
 const SETTING: &str = "access";
-/// What no policy denies to those who may do everything.
+/// Actions that no policy can deny to root.
 const OF_POLICIES: [&str; 3] = ["GetBucketPolicy", "PutBucketPolicy", "DeleteBucketPolicy"];
 
-/// Where a bucket's rules are kept.
+/// Returns the key of a bucket's access rules.
 pub fn key(bucket: &str) -> Vec<u8> {
     keys::setting(bucket, SETTING)
 }
 
-/// What a bucket says of who may do what.
+/// A bucket's access rules.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Rules {
-    /// Its policy, as it was given.
+    /// The policy text, verbatim.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     policy: Option<String>,
     /// See [`Policy::number`]. `None`: the policy was stored without a check of its principals.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     policy_number: Option<u64>,
-    /// Its ACL. `None`: the cluster has all rights.
+    /// The bucket ACL. `None` gives the cluster full control.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     grants: Option<Vec<Grant>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -65,39 +65,39 @@ pub struct Rules {
     ownership: Option<Ownership>,
 }
 
-/// What keeps a bucket from being opened to everybody.
+/// A bucket's public access block.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Block {
-    /// ACLs for everybody are refused.
+    /// `BlockPublicAcls`: rejects public ACLs.
     acls: bool,
-    /// Those that are there do not count.
+    /// `IgnorePublicAcls`: ignores existing public ACLs.
     ignores_acls: bool,
-    /// Policies for everybody are refused.
+    /// `BlockPublicPolicy`: rejects public policies.
     policies: bool,
-    /// Those that are there count for the cluster's users alone.
+    /// `RestrictPublicBuckets`: limits existing public policies to authenticated users.
     restricts: bool,
 }
 
-/// Who owns the objects that users write into a bucket.
+/// A bucket's object ownership setting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 enum Ownership {
-    /// Who wrote it.
+    /// The writer owns the object.
     ObjectWriter,
-    /// The same, unless he gives the bucket's owner all rights.
+    /// The writer owns the object, unless it grants `bucket-owner-full-control`.
     BucketOwnerPreferred,
-    /// The bucket's owner, and no ACL counts.
+    /// The bucket owner owns all objects, and ACLs are disabled.
     BucketOwnerEnforced,
 }
 
-/// Whether somebody may do something, and which rule says so.
+/// An authorization decision and the deciding rule.
 pub struct Verdict {
     pub allowed: bool,
     pub rule: String,
-    /// The object as it must stay for this to hold.
+    /// The object revision on which the decision depends.
     pin: Option<Pin>,
 }
 
-/// What is asked for: an action on a bucket, or on a version of an object.
+/// A requested action on a bucket or an object version.
 #[derive(Clone, Copy)]
 pub struct Wanted<'a> {
     pub action: &'static str,
@@ -106,25 +106,25 @@ pub struct Wanted<'a> {
 }
 
 impl<'a> Wanted<'a> {
-    /// Reading an object, or one version of it.
+    /// Returns the action for reading an object or one of its versions.
     pub fn read(key: &'a str, version: Option<&'a str>) -> Wanted<'a> {
         let action = if version.is_some() { "GetObjectVersion" } else { "GetObject" };
         Wanted { action, key, version }
     }
 }
 
-/// A bucket's rules, ready to judge by.
+/// A bucket's parsed access rules.
 pub struct Access {
     bucket: String,
     rules: Rules,
-    /// A newer node may have taken a policy that this node does not understand.
+    /// The policy, or an error if a newer node accepted one that this node cannot parse.
     policy: Outcome<Policy>,
-    /// Of the record; 0: there is none.
+    /// The revision of the record, or 0 if there is none.
     pub revision: i64,
 }
 
 impl Access {
-    /// The rules as this node has them.
+    /// Reads the rules from the local replica.
     pub async fn read(hub: &Hub, bucket: &str) -> Outcome<Access> {
         let pair = hub.keys.get(key(bucket)).await?;
         let revision = pair.as_ref().map_or(0, |pair| pair.revision);
@@ -143,7 +143,7 @@ impl Access {
         self.policy.as_ref().map_err(Refused::clone)
     }
 
-    /// Whether `who` may do what is wanted by a request like this.
+    /// Decides whether `who` may perform the action in the context of this request.
     pub async fn verdict(&self, call: &Call, who: &Who, wanted: Wanted<'_>) -> Outcome<Verdict> {
         Ok(Judge::new(self, call, who, wanted).await?.verdict())
     }
@@ -152,12 +152,12 @@ impl Access {
         self.rules.block.unwrap_or_default()
     }
 
-    /// Most buckets have no policy, and most requests are made by who may do everything.
+    /// Detects the common case: no policy, and a request signed with the cluster's key pair.
     fn is_unrestricted(&self, call: &Call) -> bool {
         self.rules.policy.is_none() && call.who == Who::Cluster
     }
 
-    /// Refuses a request that may not give this property to the object that it creates.
+    /// Rejects a request that may not set this property on the object that it creates.
     pub async fn need_property(&self, call: &Call, property: &Property) -> Outcome<()> {
         if self.is_unrestricted(call) {
             return Ok(());
@@ -171,8 +171,8 @@ impl Access {
         Err(Refused::denied("AccessDenied", format!("The request also needs s3:{action}. {rule}.")))
     }
 
-    /// Refuses what no rule allows, or one denies. Returns the object on which the permission
-    /// depends, if there is one.
+    /// Rejects an action that is denied or not allowed. Returns the object revision on which the
+    /// permission depends, if any.
     pub async fn need(&self, call: &Call, wanted: Wanted<'_>) -> Outcome<Option<Pin>> {
         let is_free = OF_POLICIES.contains(&wanted.action) && call.who.is_root(&call.hub);
         if self.is_unrestricted(call) || is_free {
@@ -205,7 +205,7 @@ fn capital(text: &str) -> String {
     rest.next().map(|first| first.to_uppercase().chain(rest).collect()).unwrap_or_default()
 }
 
-/// What a request is about, as its bucket's rules see it. `None`: roles alone decide.
+/// Returns the request's policy action, or `None` if only roles apply.
 fn wanted(call: &Call) -> Option<Wanted<'_>> {
     let named = operation_in(&call.head.method, &call.query);
     let (key, version) = (&*call.key, call.version());
@@ -213,13 +213,13 @@ fn wanted(call: &Call) -> Option<Wanted<'_>> {
     Some(Wanted { action, key, version })
 }
 
-/// Whether a request is one of Synod's own that show an object's size, ETag or copies.
+/// Returns whether a request is a Synod extension that reveals an object's size, ETag or replicas.
 fn describes_object(call: &Call) -> bool {
     let named = operation_in(&call.head.method, &call.query);
     !call.key.is_empty() && matches!(named, "synod-explain" | "synod-holders")
 }
 
-/// Lets a request go on if its sender may make it: it can then change the bucket as far as he may.
+/// Authorizes a request, and restricts its writes to the caller's permissions.
 pub async fn admit(mut call: Call) -> Outcome<Call> {
     if call.bucket.is_empty() {
         if call.who == Who::Anybody {
@@ -229,7 +229,7 @@ pub async fn admit(mut call: Call) -> Outcome<Call> {
         return Ok(call);
     }
     if call.who == Who::Anybody {
-        // A policy that somebody has removed holds nowhere any more.
+        // A deleted policy must stop applying on all nodes immediately.
         call.hub.keys.barrier().await?;
     }
     let access = Access::read(&call.hub, &call.bucket).await?;
@@ -241,7 +241,7 @@ pub async fn admit(mut call: Call) -> Outcome<Call> {
             pins.extend(access.need(&call, wanted).await?);
             implied::check(&access, &call, wanted).await?;
         }
-        // There each object is judged by itself.
+        // `DeleteObjects` authorizes each object separately.
         None if many => {}
         None => {
             call.who.permit(&call.hub, &call.bucket, !reads)?;

@@ -1,9 +1,9 @@
-//! Patterns with `*` and `?`, in which a policy may also name the user who asks.
+//! Wildcard patterns with `*`, `?` and the user name variable.
 
-/// Stands for the name of the user who asks.
+/// The policy variable for the caller's name.
 const USER: &str = "${aws:username}";
 
-/// A part of a pattern.
+/// A pattern token.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Part {
     Char(char),
@@ -11,17 +11,18 @@ enum Part {
     Any,
 }
 
-/// Whether a text is as the pattern says, in which `*` stands for anything and `?` for one character.
+/// Matches text against a pattern in which `*` matches any sequence and `?` one character.
 pub fn is_like(pattern: &str, text: &str) -> bool {
     is_like_for(pattern, text, None)
 }
 
-/// The same of a pattern that may name the user. Without one, such a pattern fits nothing.
+/// Like [`is_like`], but substitutes the user name. Without a user, a pattern with the variable
+/// matches nothing.
 pub fn is_like_for(pattern: &str, text: &str, user: Option<&str>) -> bool {
     let mut parts = Vec::new();
     for (number, piece) in pattern.split(USER).enumerate() {
         if number > 0 {
-            // A `*` in a name is that character.
+            // A `*` in a user name is literal.
             let Some(user) = user else { return false };
             parts.extend(user.chars().map(Part::Char));
         }
@@ -45,7 +46,7 @@ fn fits(parts: &[Part], text: &[char]) -> bool {
             Some(part) if *part == Part::One || *part == Part::Char(text[t]) => {
                 (p, t) = (p + 1, t + 1);
             }
-            // The last star stands for one more.
+            // Backtrack: the last `*` consumes one more character.
             _ => match star {
                 Some((at, from)) => {
                     star = Some((at, from + 1));
@@ -58,7 +59,7 @@ fn fits(parts: &[Part], text: &[char]) -> bool {
     parts[p..].iter().all(|part| *part == Part::Any)
 }
 
-/// A variable in a text that is not known here.
+/// Returns the first unsupported policy variable in `text`.
 pub fn unknown_variable(text: &str) -> Option<&str> {
     let rest = text.split("${").skip(1).find(|rest| !rest.starts_with(&USER[2..]))?;
     Some(rest.split('}').next().unwrap_or_default())

@@ -1,8 +1,8 @@
-//! A bucket's policy: who may do what with which objects, and who may not.
+//! Parsing and evaluation of bucket policies.
 //!
-//! **Invariant**: a policy that says more than is obeyed here is refused, never kept: a rule that
-//! somebody relies on and nobody heeds is worse than none. A stored policy that would be
-//! refused today still loads, and where its meaning is in doubt it denies more and allows less.
+//! **Invariant**: a policy with unsupported features is rejected, never stored, because an
+//! unenforced rule is worse than none. A stored policy that would be rejected today still loads,
+//! and fails closed where its meaning is ambiguous.
 
 use super::actions;
 use super::condition::{self, Condition, Facts, OBJECT_TAG, REQUEST_TAG};
@@ -25,14 +25,13 @@ const FIELDS: [&str; 9] = [
 ];
 /// The version of the policy language that has variables, and the one before it.
 const VERSIONS: [&str; 2] = ["2012-10-17", "2008-10-17"];
-/// How often a stored policy may repeat one key. Each repetition is one more reading to evaluate.
+/// The limit on repetitions of a JSON key in a stored policy. Each adds one reading to evaluate.
 const READINGS_MAX: usize = 16;
 const ARN: &str = "arn:aws:s3:::";
-/// Names of users are behind it, and behind the account's number and this kind.
+/// A user ARN consists of `IAM`, the account number, `OF_USER` and the name.
 const IAM: &str = "arn:aws:iam::";
 const OF_USER: &str = ":user/";
 
-/// Who is meant.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Principal {
     Everybody,
@@ -42,10 +41,10 @@ enum Principal {
 /// One statement.
 #[derive(Debug)]
 pub struct Statement {
-    /// As the policy names it, or its number in it.
+    /// The `Sid`, or the statement's number in the policy.
     pub name: String,
     pub allows: bool,
-    /// If not, all others are meant.
+    /// False for `NotPrincipal`.
     names_principals: bool,
     principals: Vec<Principal>,
     actions: Vec<&'static str>,
@@ -53,17 +52,18 @@ pub struct Statement {
     /// `BUCKET` or `BUCKET/KEY`, as patterns.
     resources: Vec<String>,
     conditions: Vec<Condition>,
-    /// It denies something to a principal that is no user, so it binds all callers but root.
+    /// Whether the statement denies a nonexistent user, and therefore applies to all callers but
+    /// root.
     binds_all: bool,
 }
 
-/// What somebody asks for.
+/// A request to evaluate.
 #[derive(Clone, Copy)]
 pub struct Asked<'a> {
     pub caller: Identity<'a>,
     pub is_root: bool,
-    /// It is about some request of the caller's and not this one, so conditions on the `s3:` keys,
-    /// which a caller can choose to meet, count as met.
+    /// Whether to evaluate any possible request by this caller. Conditions on `s3:` keys then count
+    /// as met, since the caller can choose to meet them.
     pub is_hypothetical: bool,
     pub action: &'a str,
     /// `BUCKET` or `BUCKET/KEY`.
@@ -75,7 +75,7 @@ pub fn malformed(why: &str) -> Refused {
     Refused::bad("MalformedPolicy", format!("The policy cannot be taken: {why}."))
 }
 
-/// A text, or some of them.
+/// Parses a string or an array of strings.
 fn texts(value: &Value) -> Option<Vec<String>> {
     match value {
         Value::String(one) => Some(vec![one.clone()]),
@@ -109,7 +109,7 @@ fn principals(value: &Value) -> Outcome<Vec<Principal>> {
             }
             texts(&value["AWS"])
         }
-        // Without a kind, only everybody can be meant.
+        // Only `*` is valid without a principal type.
         value => texts(value).filter(|all| all.iter().all(|one| one == "*")),
     };
     let all = all.filter(|all| !all.is_empty());
@@ -117,7 +117,7 @@ fn principals(value: &Value) -> Outcome<Vec<Principal>> {
     all.iter().map(|text| principal(text)).collect()
 }
 
-/// All actions that a pattern means, each with whether it is about objects.
+/// Expands an action pattern into actions, each with whether it applies to objects.
 fn meant(pattern: &str) -> Outcome<Vec<(&'static str, bool)>> {
     let name = match pattern {
         "*" => Some("*".to_owned()),
@@ -132,7 +132,7 @@ fn meant(pattern: &str) -> Outcome<Vec<(&'static str, bool)>> {
     }
 }
 
-/// Whether a resource can be an object, or a bucket.
+/// Returns whether a resource pattern can match an object, or a bucket if `object` is false.
 fn can_be(resource: &str, object: bool) -> bool {
     resource.contains('/') == object || object && resource.ends_with('*')
 }
@@ -157,7 +157,7 @@ impl Statement {
         if let Some(name) = fields.keys().find(|name| !FIELDS.contains(&name.as_str())) {
             return Err(malformed(&format!("a statement has the field {name:?}")));
         }
-        // Each of these is there once, as it is or as what is not meant.
+        // Exactly one of the field and its `Not` form must be present.
         let either = |name: &str| match (fields.get(name), fields.get(&format!("Not{name}"))) {
             (Some(value), None) => Ok((true, value)),
             (None, Some(value)) => Ok((false, value)),
@@ -189,7 +189,7 @@ impl Statement {
         let actions: Vec<_> = actions.collect();
         let conditions = fields.get("Condition").map(condition::read).transpose()?;
         let conditions = conditions.unwrap_or_default();
-        // These tags come in the body, which nobody has read when the request is judged.
+        // These tags are in the body, which is not yet read at authorization time.
         if actions.contains(&"PutObjectTagging")
             && conditions.iter().any(|one| one.key.starts_with(REQUEST_TAG.trim_end_matches('/')))
         {
@@ -209,12 +209,12 @@ impl Statement {
         })
     }
 
-    /// Returns whether it is about this request. `number`: see [`Policy::number`].
+    /// Returns whether the statement matches the request. For `number`, see [`Policy::number`].
     fn fits(&self, asked: &Asked<'_>, number: u64) -> bool {
         let user = asked.caller.who.name();
         let is_meant = |one: &Principal| match one {
             Principal::Everybody => true,
-            // A later user of the name inherits what is denied, and neither grants nor exemptions.
+            // A later user of the same name inherits denials, but neither grants nor exemptions.
             Principal::User(name) if !self.allows && self.names_principals => user == Some(name),
             Principal::User(name) => asked.caller.is(name, number),
         };
@@ -236,7 +236,7 @@ impl Statement {
         })
     }
 
-    /// Refuses what could be read, but would not be obeyed.
+    /// Rejects a statement that parses but would not be enforced.
     fn check(&self) -> Outcome<()> {
         if self.resources.is_empty() {
             return Err(malformed("a statement has no Resource"));
@@ -247,7 +247,7 @@ impl Statement {
         Ok(())
     }
 
-    /// Makes a Deny bind somebody even though it names a user that does not exist.
+    /// Keeps a Deny effective even though it names a nonexistent user.
     fn fail_closed(&mut self, exists: &impl Fn(&str) -> bool) {
         if self.allows || !self.names_principals {
             return;
@@ -268,22 +268,22 @@ impl Statement {
         }
     }
 
-    /// Returns whether it holds only for certain values of a condition key. The keys of tags go on
-    /// with a name.
+    /// Returns whether the statement requires certain values of a condition key. Tag keys match by
+    /// prefix.
     pub fn demands(&self, key: &str) -> bool {
         let of_tags = key == REQUEST_TAG.trim_end_matches('/');
         let is_key = |one: &Condition| one.key == key || of_tags && one.key.starts_with(key);
         self.conditions.iter().any(|one| is_key(one) && one.demands_value())
     }
 
-    /// Whether it allows something to people whom it does not name.
+    /// Returns whether the statement grants public access.
     pub fn is_public(&self) -> bool {
         self.allows
             && self.principals.contains(&Principal::Everybody)
             && !self.conditions.iter().any(Condition::is_narrow)
     }
 
-    /// Whether the object's tags have to be known to judge by it.
+    /// Returns whether evaluation needs the object's tags.
     pub fn asks_for_tags(&self) -> bool {
         self.conditions.iter().any(|one| one.key.starts_with(OBJECT_TAG))
     }
@@ -300,7 +300,7 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// Reads a policy that a client wants to set. `number_of` looks up a user's number.
+    /// Parses and validates a new policy. `number_of` looks up a user's number.
     pub fn accept(
         bucket: &str,
         text: &str,
@@ -324,7 +324,7 @@ impl Policy {
         Ok(Policy { readings: vec![statements], number })
     }
 
-    /// Reads a stored policy. Without a `number`, nobody has checked its principals.
+    /// Parses a stored policy. A missing `number` means that its principals were never validated.
     pub fn load(
         bucket: &str,
         text: &str,
@@ -354,7 +354,7 @@ impl Policy {
         self.statements().find(|one| !one.allows && one.fits(asked, self.number))
     }
 
-    /// Returns a statement that allows the request, among those that count.
+    /// Returns a statement that allows the request and passes the filter `counts`.
     pub fn permission(
         &self,
         asked: &Asked<'_>,

@@ -5,7 +5,7 @@ use crate::{Access, Rights};
 const OPEN: &str = r#"{"Version":"2012-10-17","Statement":[{"Sid":"Everybody","Effect":"Allow",
     "Principal":"*","Action":["s3:GetObject"],"Resource":["arn:aws:s3:::b/shown/*"]}]}"#;
 
-/// Nodes with the user `ann`, who has no role, and her key pair.
+/// Starts a cluster with the user `ann`, who has no role, and returns the user's key pair too.
 pub(super) async fn with_ann() -> (Nodes, Access) {
     let nodes = Nodes::start().await;
     nodes.keys.allow("ann", "", Some(Rights { number: 5, ..Rights::default() }));
@@ -14,10 +14,10 @@ pub(super) async fn with_ann() -> (Nodes, Access) {
     (nodes, serde_json::from_str(&words).expect("a pair"))
 }
 
-/// Method, path, headers, body, and the status that must come.
+/// Method, path, headers, body and expected status.
 pub(super) type Case<'a> = (&'a str, &'a str, &'a [(&'a str, &'a str)], &'a str, u16);
 
-/// Asks as somebody else.
+/// Runs the cases with another key pair.
 pub(super) async fn by(nodes: &mut Nodes, access: &Access, cases: &[Case<'_>]) {
     let own = std::mem::replace(&mut nodes.access, access.clone());
     for (method, path, headers, body, status) in cases {
@@ -63,7 +63,7 @@ async fn everybody_reads_what_a_policy_or_an_acl_shows() {
         assert_eq!(bare(method, path).await.0, status, "{method} {path}");
     }
     assert_eq!(bare("GET", "/b/shown/x").await.1, "data");
-    // One object, and the list.
+    // Public access to one object, and to the listing.
     let public = [("x-amz-acl", "public-read")];
     assert_eq!(nodes.told("PUT", "/b/one?acl=", &public, "").await.0, 200);
     assert_eq!(nodes.told("PUT", "/b/two", &public, "new").await.0, 200);
@@ -130,7 +130,7 @@ async fn grants_let_users_do_what_no_role_allows() {
             ("GET", "/b/x", "", 200, "data"),
         ])
         .await;
-    // Whose objects they are is up to the bucket.
+    // The bucket's ownership controls decide who owns objects.
     let controls = |name: &str| {
         format!(
             "<OwnershipControls><Rule><ObjectOwnership>{name}</ObjectOwnership></Rule></OwnershipControls>"
@@ -204,7 +204,7 @@ async fn a_policy_lets_users_in_and_denies_even_the_cluster() {
         .await;
     assert_eq!(nodes.bare("GET", "/b/home/bob/x", &[], b"").await.0, 200);
     assert_eq!(nodes.bare("GET", "/b/home/ann/x", &[], b"").await.0, 403);
-    // Who may do everything is never shut out for good.
+    // Root can never be locked out permanently.
     nodes
         .all_tell(&[("DELETE", "/b?policy=", "", 204, ""), ("DELETE", "/b/kept/x", "", 204, "")])
         .await;
@@ -268,7 +268,7 @@ async fn a_bucket_is_made_with_its_rules_and_tags() {
         .await;
     assert_eq!(nodes.bare("PUT", "/new/x", &[], b"data").await.0, 200);
     by(&mut nodes, &ann, &[("PUT", "/new", &[], "", 409), ("PUT", "/other", &[], "", 403)]).await;
-    // Made again it has the ACL of the new request, and keeps the rest.
+    // Re-creating the bucket applies the new ACL and keeps everything else.
     nodes
         .all_tell(&[
             ("PUT", "/new", "", 200, ""),

@@ -1,10 +1,10 @@
-//! Which store is asked, and by whom: what the variables say that S3's clients know.
+//! The endpoint and credentials, from the standard AWS environment variables.
 
 use crate::keyspace::Access;
 use http::Uri;
 use std::path::PathBuf;
 
-/// These variables. Where others ask in somebody's place, they need them.
+/// The variables that are read. Processes that act on a user's behalf need them too.
 pub const VARIABLES: [&str; 8] = [
     "AWS_ENDPOINT_URL_S3",
     "AWS_ENDPOINT_URL",
@@ -16,23 +16,23 @@ pub const VARIABLES: [&str; 8] = [
     "AWS_CA_BUNDLE",
 ];
 
-/// See the file's header.
+/// An S3 endpoint with credentials.
 #[derive(Clone)]
 pub struct Account {
     /// `http://HOST:PORT`
     pub endpoint: String,
     /// The region that requests are signed for.
     pub region: String,
-    /// Who asks.
+    /// The key pair.
     pub access: Access,
-    /// Goes with a key pair that is good for some hours.
+    /// The session token for temporary credentials.
     pub token: Option<String>,
-    /// Whose certificates are believed (PEM); `None`: whose the system believes.
+    /// The CA bundle (PEM), or `None` for the system's trust store.
     pub authorities: Option<PathBuf>,
 }
 
 impl Account {
-    /// By the values of the variables. `Err` says which is missing or wrong.
+    /// Builds an account from the variables. The error names the missing or invalid one.
     pub fn of(variable: impl Fn(&str) -> Option<String>) -> Result<Account, String> {
         let get = |names: &[&str]| {
             let mut values = names.iter().filter_map(|name| variable(name));

@@ -1,10 +1,9 @@
-//! A client of this and of any other S3 store, for threads that may wait.
+//! A blocking client for any S3-compatible store.
 //!
 //! **Invariants**
-//! - Each request is signed with the SHA-256 of its body, so that no byte changes on its way to the
-//!   store unseen.
+//! - Each request's signature covers the SHA-256 of its body, so corruption in transit is detected.
 //! - A reader gets the bytes of one version of an object, or an error.
-//! - What was uploaded appears when [`Buckets::complete`] says so, whole or not at all.
+//! - An upload becomes visible atomically on [`Buckets::complete`].
 
 mod account;
 mod nodes;

@@ -1,4 +1,4 @@
-//! What only Synod's own store tells: its nodes, and which of them have an object.
+//! Synod-specific queries for node addresses and object locations.
 
 use super::Place;
 use super::send::{Ask, Buckets, Told, answer_of};
@@ -7,7 +7,7 @@ use http::Method;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 
-/// Objects that are asked about at once.
+/// The maximum number of concurrent queries.
 const ASKED_AT_ONCE: usize = 16;
 
 fn heard<T: DeserializeOwned>(told: &Told) -> Option<T> {
@@ -17,12 +17,12 @@ fn heard<T: DeserializeOwned>(told: &Told) -> Option<T> {
 
 impl Buckets {
     fn ask_about(&self, place: &Place, what: &str) -> Told {
-        // Another store answers with the object: one byte of that is enough.
+        // Other stores return the object, so request only one byte.
         self.begin(Ask::new(Method::GET, place).query(ASKS, what).header("range", "bytes=0-0"))
     }
 
-    /// The addresses of the store's nodes, by their names; `None`: it does not tell. `place` is any key
-    /// in a bucket that the account may read. An account with TLS gets no address without it.
+    /// Returns the node addresses by name, or `None` if the store does not report them. `place` is
+    /// any key in a readable bucket. If the endpoint uses TLS, plaintext addresses are blanked.
     pub fn nodes(&self, place: &Place) -> Option<BTreeMap<String, String>> {
         let mut nodes: BTreeMap<String, String> = heard(&self.ask_about(place, NODES))?;
         if self.account().endpoint.starts_with("https://") {
@@ -31,7 +31,7 @@ impl Buckets {
         Some(nodes)
     }
 
-    /// Who has each of these objects. Nobody, as far as the store does not tell.
+    /// Returns the holders of each object, which are empty if the store does not report them.
     pub fn holders(&self, objects: &[Place]) -> Vec<Holders> {
         let some = |objects: &[Place]| {
             let asked: Vec<Told> = objects.iter().map(|place| self.ask_about(place, "")).collect();

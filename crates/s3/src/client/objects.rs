@@ -1,4 +1,4 @@
-//! Objects: what there is, small ones as a whole, and deleting many.
+//! Listing, reading, writing and batch-deleting objects.
 
 use super::send::{Ask, Buckets};
 use super::{Place, Reader};
@@ -8,26 +8,26 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use http::Method;
 use std::io::{self, ErrorKind};
 
-/// What one request deletes.
+/// The maximum number of keys per `DeleteObjects` request.
 const DELETED_AT_ONCE: usize = 1_000;
 
-/// An object.
+/// An object's summary.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Found {
-    /// Its key.
+    /// The key.
     pub key: String,
-    /// How large it is.
+    /// The size in bytes.
     pub bytes: u64,
-    /// Its ETag: another one after each change.
+    /// The ETag, which changes with the content.
     pub tag: String,
 }
 
-/// What is below a prefix.
+/// A listing of a prefix.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Listing {
-    /// By their keys.
+    /// The objects, sorted by key.
     pub objects: Vec<Found>,
-    /// What several keys have up to the next slash, with it.
+    /// The common prefixes, including the trailing slash.
     pub folders: Vec<String>,
 }
 
@@ -36,7 +36,7 @@ pub(super) fn document(text: &[u8], root: &str, place: &Place) -> io::Result<Ele
     xml::read(text, root).map_err(failed)
 }
 
-/// A key as listings have it. Not every store encodes it when it is asked to.
+/// Decodes a key from a listing. Some stores ignore the requested URL encoding.
 fn key(element: &Element, name: &str, encoded: bool) -> String {
     let text = element.exact(name).unwrap_or_default();
     let decoded = encoded.then(|| decode(&text.replace('+', " ")).ok()).flatten();
@@ -44,8 +44,8 @@ fn key(element: &Element, name: &str, encoded: bool) -> String {
 }
 
 impl Buckets {
-    /// All objects whose keys begin so. `flat`: also those with a slash behind that; otherwise
-    /// these are shown as folders.
+    /// Lists the objects under a prefix: recursively if `flat` is set, otherwise grouped at the
+    /// next slash.
     pub fn list(&self, below: &Place, flat: bool) -> io::Result<Listing> {
         let bucket = Place { bucket: below.bucket.clone(), key: String::new() };
         let (mut all, mut token) = (Listing::default(), None::<String>);
@@ -80,7 +80,7 @@ impl Buckets {
         }
     }
 
-    /// An object, if there is one with exactly this key.
+    /// Returns the object with exactly this key, if any.
     pub fn find(&self, place: &Place) -> io::Result<Option<Found>> {
         let answer = match self.send(Ask::new(Method::HEAD, place)) {
             Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
@@ -93,13 +93,13 @@ impl Buckets {
         Ok(Some(Found { key: place.key.clone(), bytes, tag }))
     }
 
-    /// Reads an object from a byte on. Up to `wanted` it is read ahead; behind it only what is
-    /// asked for. `tag`: it must still have this one.
+    /// Opens a reader at offset `from` that prefetches up to `wanted` and reads on demand after
+    /// that. If `tag` is given, the ETag must match.
     pub fn read(&self, place: &Place, from: u64, wanted: u64, tag: Option<&str>) -> Reader {
         Reader::new(self.clone(), place.clone(), (from, wanted), tag.map(str::to_owned))
     }
 
-    /// A small object as a whole.
+    /// Reads a small object into memory.
     pub fn get(&self, place: &Place) -> io::Result<Vec<u8>> {
         Ok(self.send(Ask::new(Method::GET, place))?.into_body().to_vec())
     }
@@ -109,7 +109,7 @@ impl Buckets {
         self.send(Ask::new(Method::PUT, place).body(bytes)).map(drop)
     }
 
-    /// Deletes these objects of a bucket; that one is gone already is no error.
+    /// Deletes objects from a bucket. Missing objects are not an error.
     pub fn delete(&self, bucket: &str, keys: &[String]) -> io::Result<()> {
         let bucket = Place { bucket: bucket.to_owned(), key: String::new() };
         for some in keys.chunks(DELETED_AT_ONCE) {

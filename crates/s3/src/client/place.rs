@@ -1,4 +1,4 @@
-//! Names of objects, and of all below a prefix.
+//! `s3://` URLs of objects and prefixes.
 
 use std::fmt;
 
@@ -7,19 +7,19 @@ use std::fmt;
 pub struct Place {
     /// The bucket.
     pub bucket: String,
-    /// An object's key, or what those of several begin with.
+    /// An object key or a key prefix.
     pub key: String,
 }
 
 impl Place {
-    /// Reads its name; `None`: it names nothing in a bucket.
+    /// Parses an `s3://` URL, or returns `None` if `text` is not one.
     pub fn read(text: &str) -> Option<Place> {
         let (bucket, key) = text.strip_prefix("s3://")?.split_once('/').unwrap_or((&text[5..], ""));
         let (bucket, key) = (bucket.to_owned(), key.to_owned());
         (!bucket.is_empty()).then_some(Place { bucket, key })
     }
 
-    /// What has this name in here, as in a folder.
+    /// Appends a path segment.
     pub fn join(&self, name: &str) -> Place {
         let slash = if self.key.is_empty() || self.key.ends_with('/') { "" } else { "/" };
         Place { bucket: self.bucket.clone(), key: format!("{}{slash}{name}", self.key) }

@@ -1,4 +1,4 @@
-//! Reads an object piece by piece: while one is looked at, the next is on its way.
+//! Reads an object with range requests.
 
 use super::Place;
 use super::send::{Ask, Buckets, Told, answer_of};
@@ -6,28 +6,28 @@ use bytes::Bytes;
 use http::{Method, Response};
 use std::io::{self, ErrorKind, Read};
 
-/// Bytes that one request brings, at most.
+/// The maximum number of bytes per request.
 const PIECE: u64 = 4 << 20;
-/// The same where only the end of a line is wanted.
+/// The request size beyond `wanted`, where the caller only needs the end of a line.
 const REST: u64 = 64 << 10;
 
-/// See the file's header.
+/// An object reader that prefetches the next range while the current one is consumed.
 pub struct Reader {
     buckets: Buckets,
     place: Place,
     tag: Option<String>,
-    /// Up to here all will be wanted.
+    /// The offset up to which to prefetch.
     wanted: u64,
-    /// The first byte that was not asked for.
+    /// The first byte not yet requested.
     next: u64,
-    /// How large the object is, once a store has said it.
+    /// The object's size, once known.
     size: Option<u64>,
-    /// What was asked for: the first byte, and the one behind the last.
+    /// The request in flight, with its half-open byte range.
     ahead: Option<(u64, u64, Told)>,
     piece: Bytes,
 }
 
-/// How large the object is: `bytes 0-9/100`.
+/// Parses the object's size from a `Content-Range` such as `bytes 0-9/100`.
 fn size_of(answer: &Response<Bytes>) -> Option<u64> {
     let range = answer.headers().get("content-range")?.to_str().ok()?;
     range.rsplit_once('/')?.1.parse().ok()
@@ -44,13 +44,13 @@ impl Reader {
         Reader { buckets, place, tag, wanted, next, size, ahead, piece }
     }
 
-    /// Has the first piece on its way before anybody reads.
+    /// Starts prefetching before the first read.
     pub fn begin(mut self) -> Reader {
         self.ask();
         self
     }
 
-    /// Asks for the next piece, unless the object is over.
+    /// Requests the next range, unless the end is reached.
     fn ask(&mut self) {
         let (from, size) = (self.next, self.size.unwrap_or(u64::MAX));
         let length = if from < self.wanted { PIECE.min(self.wanted - from) } else { REST };
@@ -67,14 +67,14 @@ impl Reader {
         self.next = to;
     }
 
-    /// The next piece; an empty one: the object is over.
+    /// Returns the next chunk, which is empty at the end of the object.
     fn piece(&mut self) -> io::Result<Bytes> {
         if self.ahead.is_none() {
             self.ask();
         }
         let Some((from, to, told)) = self.ahead.take() else { return Ok(Bytes::new()) };
         let answer = match answer_of(&told) {
-            // Behind its last byte there is no range.
+            // The range starts past the end of the object.
             Err(e) if e.kind() == ErrorKind::UnexpectedEof => {
                 self.size = Some(from);
                 return Ok(Bytes::new());

@@ -1,4 +1,4 @@
-//! Sends requests: signed, and again if the store could not answer them.
+//! Signs, sends and retries requests.
 
 use super::{Account, Place};
 use crate::query::{encode, encode_path};
@@ -22,35 +22,35 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::runtime::Runtime;
 
-/// How often a request is sent, and the pause after the first time; each other is twice as long.
+/// The number of attempts. Retries use exponential backoff starting at `PAUSE`.
 const TRIES: u32 = 7;
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long a request may take with its answer. None has more than some MiB.
+/// The timeout for a request and its response, which carry at most a few MiB.
 const ANSWER_WITHIN: Duration = Duration::from_secs(120);
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
-/// An unused connection is kept so long: less than stores do.
+/// The idle timeout of pooled connections, which is shorter than that of servers.
 const IDLE: Duration = Duration::from_secs(15);
 const ANSWER_MAX: usize = 64 << 20;
 
-/// An answer that is on its way.
+/// A pending response.
 pub(super) type Told = Receiver<io::Result<Response<Bytes>>>;
 
-/// Buckets of one store, as one account sees them. Cheap to clone.
+/// An S3 client for one account. Cheap to clone.
 #[derive(Clone)]
 pub struct Buckets(Arc<Shared>);
 
 struct Shared {
     account: Account,
-    /// Where the store is asked: at the first, until that fails. The account's address is among them.
+    /// The failover list, which includes the account's endpoint. The first is used until it fails.
     addresses: Mutex<VecDeque<String>>,
     http: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
-    /// Always there, but when this ends.
+    /// `None` only during drop.
     runtime: Option<Runtime>,
 }
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        // Whoever drops it may be a task that must not wait.
+        // The caller may be an async task, which must not block.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
@@ -103,7 +103,7 @@ fn tls(authorities: Option<&Path>) -> Result<ClientConfig, String> {
     let config = match authorities {
         None => match config.clone().with_native_roots() {
             Ok(config) => config,
-            // Plain HTTP needs none; with TLS it is said then that nobody knows the issuer.
+            // Plain HTTP needs no roots, and TLS will report an unknown issuer.
             Err(_) => config.with_root_certificates(RootCertStore::empty()),
         },
         Some(path) => {
@@ -119,7 +119,7 @@ fn tls(authorities: Option<&Path>) -> Result<ClientConfig, String> {
     Ok(config.with_no_client_auth())
 }
 
-/// All that is said of an error: what matters is at its end.
+/// Formats an error with its source chain, whose end has the root cause.
 fn words(e: &dyn std::error::Error) -> String {
     let mut text = e.to_string();
     let mut inner = e.source();
@@ -131,7 +131,7 @@ fn words(e: &dyn std::error::Error) -> String {
 }
 
 impl Buckets {
-    /// Of this account. Nobody is asked yet.
+    /// Creates a client without connecting.
     pub fn open(account: Account) -> Result<Buckets, String> {
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
@@ -156,13 +156,13 @@ impl Buckets {
         Ok(Buckets(Arc::new(Shared { account, addresses, http, runtime: Some(runtime) })))
     }
 
-    /// Who asks, and where.
+    /// Returns the endpoint and credentials.
     pub fn account(&self) -> &Account {
         &self.0.account
     }
 
-    /// The same store is also at these addresses: one to ask before the account's, and others for when
-    /// that does not answer.
+    /// Sets alternative addresses: `first` is preferred over the account's endpoint, and `others`
+    /// are fallbacks.
     pub fn ask_at<'a>(&'a self, first: Option<&'a str>, others: impl Iterator<Item = &'a str>) {
         let mut addresses = self.0.addresses();
         addresses.clear();
@@ -174,21 +174,21 @@ impl Buckets {
         }
     }
 
-    /// Sends a request; its answer comes through the channel.
+    /// Sends a request in the background, and returns a channel for the response.
     pub(super) fn begin(&self, ask: Ask) -> Told {
         let (tell, told) = sync_channel(1);
         let shared = self.0.clone();
         if let Some(runtime) = &self.0.runtime {
             runtime.spawn(async move {
                 let answer = shared.send(&ask).await;
-                // Whoever does not wait any more does not need it.
+                // The caller may have stopped waiting.
                 let _ = tell.send(answer);
             });
         }
         told
     }
 
-    /// Sends a request and waits for the answer.
+    /// Sends a request and waits for the response.
     pub(super) fn send(&self, ask: Ask) -> io::Result<Response<Bytes>> {
         answer_of(&self.begin(ask))
     }
@@ -203,7 +203,7 @@ impl Shared {
         self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Goes on with the next address, unless another request has done so.
+    /// Fails over to the next address, unless another request already has.
     fn leave(&self, address: &str) {
         let mut addresses = self.addresses();
         if addresses[0] == address {
@@ -229,12 +229,13 @@ impl Shared {
                 Ok(Ok(answer)) => {
                     let status = answer.status();
                     let again = status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED;
-                    // Amazon answers so when a body came too slowly.
+                    // S3 responds this way when a body arrives too slowly.
                     let slow = status == StatusCode::BAD_REQUEST
                         && xml::read(answer.body(), "Error")
                             .is_ok_and(|told| told.get("Code") == Some("RequestTimeout"));
                     let busy = status == StatusCode::TOO_MANY_REQUESTS || slow;
-                    // Only the account's address is known to be reached from here, so it is worth waiting for.
+                    // Only the account's endpoint is known to be reachable from here, so retry only
+                    // there.
                     if again && host != self.account.endpoint {
                         self.leave(&host);
                     }
@@ -282,7 +283,7 @@ impl Shared {
     }
 }
 
-/// Why the store has refused a request.
+/// Converts an error response into an I/O error.
 pub(super) fn refusal(ask: &Ask, answer: &Response<Bytes>) -> io::Error {
     let status = answer.status();
     let told = xml::read(answer.body(), "Error").ok();

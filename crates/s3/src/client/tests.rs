@@ -1,4 +1,4 @@
-//! The client and three nodes of ours, in one process.
+//! Tests of the client against three in-process nodes.
 
 use super::*;
 use crate::test_nodes::Nodes;
@@ -30,7 +30,7 @@ async fn objects_are_written_listed_read_and_deleted() {
     let nodes = Nodes::start().await;
     let buckets = buckets(&nodes, "secret");
     let work = move || {
-        // A blank, a plus and a letter beyond ASCII are encoded in three ways.
+        // A space, a plus and a non-ASCII letter are each encoded differently.
         for name in ["s3://b/in/a b+c é", "s3://b/in/sub/x", "s3://b/inner"] {
             buckets.put(&place(name), name.into()).expect("it is written");
         }
@@ -52,7 +52,7 @@ async fn objects_are_written_listed_read_and_deleted() {
         let sent = buckets.upload(&at, file.path()).expect("it is sent");
         assert_eq!((sent.tags.len(), buckets.find(&at).expect("it is asked")), (5, None));
         buckets.complete(&at, &sent).expect("it is complete");
-        // Again, as if the answer had not come.
+        // Retry, as if the response had been lost.
         buckets.complete(&at, &sent).expect("it is complete");
         for (from, wanted) in [(0, large.len()), (7, 5_000_000), (35_999_990, 0), (36_000_000, 0)] {
             let read = text(&buckets, &at, from as u64, wanted as u64).expect("it is read");
@@ -114,7 +114,7 @@ async fn the_store_tells_its_nodes_and_who_has_an_object() {
         assert_eq!(held, urls.keys().map(|name| (&**name, 99_000)).collect::<Vec<_>>());
         assert_eq!((held.len(), holders[1].of(0, u64::MAX).count()), (3, 0));
         assert_eq!(stranger.nodes(&object), None);
-        // What answers at the first address is no server of HTTP.
+        // The first address accepts connections but does not speak HTTP.
         let other = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let first = format!("http://{}", other.local_addr().expect("its address"));
         let closes = std::thread::spawn(move || other.accept().map(drop));

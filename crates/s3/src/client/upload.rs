@@ -1,4 +1,4 @@
-//! Uploads in pieces, which appear as an object when that is said.
+//! Multipart uploads with explicit completion.
 
 use super::Place;
 use super::objects::document;
@@ -9,22 +9,22 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
-/// Bytes of a piece, at least; stores want 5 MiB or more of all but the last.
+/// The minimum part size. S3 requires 5 MiB for all parts but the last.
 const PIECE: u64 = 8 << 20;
-/// An upload has 10,000 pieces at most.
+/// S3's limit on parts per upload.
 const PIECES_MAX: u64 = 10_000;
 
-/// What was sent, and is no object yet.
+/// An upload that has been sent but not completed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Pending {
-    /// The store's name for the upload.
+    /// The upload ID.
     pub id: String,
-    /// The ETags of its pieces, in order.
+    /// The ETags of the parts, in order.
     pub tags: Vec<String>,
 }
 
 impl Buckets {
-    /// Sends a file. It becomes an object by [`Buckets::complete`].
+    /// Uploads a file, which becomes an object on [`Buckets::complete`].
     pub fn upload(&self, place: &Place, file: &Path) -> io::Result<Pending> {
         let begun = self.send(Ask::new(Method::POST, place).query("uploads", ""))?;
         let begun = document(begun.body(), "InitiateMultipartUploadResult", place)?;
@@ -32,7 +32,7 @@ impl Buckets {
         match self.pieces(place, &id, file) {
             Ok(tags) => Ok(Pending { id, tags }),
             Err(e) => {
-                // If that fails as well, whoever uses the place next removes it.
+                // If the abort fails too, the next user of this location cleans up.
                 let _ = self.abort(place, &id);
                 Err(e)
             }
@@ -44,7 +44,7 @@ impl Buckets {
         let size = file.metadata()?.len();
         let length = PIECE.max(size.div_ceil(PIECES_MAX));
         let mut tags = Vec::new();
-        // An empty file has one empty piece: an upload without any cannot be completed.
+        // Send one empty part for an empty file, since completion needs at least one.
         for number in 1..=size.div_ceil(length).max(1) {
             let mut piece = Vec::new();
             (&mut file).take(length).read_to_end(&mut piece)?;
@@ -59,7 +59,7 @@ impl Buckets {
         Ok(tags)
     }
 
-    /// Makes an object of what was sent.
+    /// Completes an upload, which creates the object.
     pub fn complete(&self, place: &Place, upload: &Pending) -> io::Result<()> {
         let mut xml = Xml::new("CompleteMultipartUpload");
         for (number, tag) in (1..).zip(&upload.tags) {
@@ -67,17 +67,17 @@ impl Buckets {
         }
         let ask = Ask::new(Method::POST, place).query("uploadId", &upload.id).body(xml.finish());
         match self.send(ask.clone()) {
-            // A store that began to answer early says in the body that it has failed.
+            // A store that has already sent status 200 reports the failure in the body.
             Ok(answer) if document(answer.body(), "Error", place).is_ok() => {
                 Err(refusal(&ask, &answer))
             }
-            // It was completed, and the answer was lost.
+            // An earlier attempt succeeded, but its response was lost.
             Err(e) if e.kind() == ErrorKind::NotFound && self.find(place)?.is_some() => Ok(()),
             answer => answer.map(drop),
         }
     }
 
-    /// Forgets what was sent.
+    /// Aborts an upload.
     pub fn abort(&self, place: &Place, id: &str) -> io::Result<()> {
         match self.send(Ask::new(Method::DELETE, place).query("uploadId", id)) {
             Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),
@@ -85,7 +85,7 @@ impl Buckets {
         }
     }
 
-    /// Forgets all that was sent for keys that begin so, and is no object.
+    /// Aborts all incomplete uploads under a prefix.
     pub fn abort_all(&self, below: &Place) -> io::Result<()> {
         let bucket = Place { bucket: below.bucket.clone(), key: String::new() };
         loop {

@@ -1,4 +1,4 @@
-//! What is named by its SHA-256, and small objects as a whole.
+//! Content-addressed blobs, and helpers for small objects.
 
 use super::{BUCKET, blob_key, unknown};
 use crate::blob_id::hex;
@@ -21,13 +21,13 @@ use std::sync::Arc;
 use synod_http::Body;
 use synod_oci::Digest;
 
-/// An answer with a blob, or with the part of it that is asked for.
+/// Serves a blob or a range of it.
 pub async fn get(mut call: Call, digest: &Digest, with_body: bool) -> Outcome<Response<Body>> {
     call.key = blob_key(digest);
-    // Parameters mean nothing here.
+    // Ignore S3 query parameters.
     call.query = Query::default();
     let no_blob = || format!("There is no blob {digest}.");
-    // A client that pushes asks with HEAD, and must send again what is lost.
+    // Pushing clients check with `HEAD`, so report lost data as missing to have it uploaded again.
     if !with_body && is_lost(&call.hub, &call.key).await? {
         return Err(Refused::new(StatusCode::NOT_FOUND, "BLOB_UNKNOWN", no_blob()));
     }
@@ -37,7 +37,7 @@ pub async fn get(mut call: Call, digest: &Digest, with_body: bool) -> Outcome<Re
     Ok(answer)
 }
 
-/// Has a blob stay for another day, if it is there: until then nothing needs to name it.
+/// Protects a blob from garbage collection for another day, and returns whether it exists.
 pub async fn touch(call: &mut Call, digest: &Digest) -> Outcome<bool> {
     call.key = blob_key(digest);
     call.query = Query::default();
@@ -51,13 +51,13 @@ pub async fn touch(call: &mut Call, digest: &Digest) -> Outcome<bool> {
     }
 }
 
-/// Whether there is one whose data is not lost, as this node knows it.
+/// Returns whether a blob exists and its data is not lost, according to this node.
 pub async fn is_there(hub: &Hub, digest: &Digest) -> Outcome<bool> {
     let key = blob_key(digest);
     Ok(find(hub, BUCKET, &key).await?.is_some() && !is_lost(hub, &key).await?)
 }
 
-/// Whether an object of the registry exists, and its holders have lost its data.
+/// Returns whether a registry object exists but its data is lost.
 pub async fn is_lost(hub: &Hub, key: &str) -> Outcome<bool> {
     let Some((head, _)) = find(hub, BUCKET, key).await? else { return Ok(false) };
     Ok(hub.object_readability(&head, Depth::Header).await? == Readability::Lost)
@@ -69,7 +69,7 @@ pub async fn remove(hub: &Hub, key: &str) -> Outcome<()> {
     publish(hub, (BUCKET, key), Write::Delete, &any, &nothing).await.map(drop)
 }
 
-/// All of a small object.
+/// Reads a small object into memory.
 pub async fn read(hub: &Arc<Hub>, key: &str, most: usize) -> Outcome<Bytes> {
     let (head, _) = find(hub, BUCKET, key).await?.ok_or_else(|| Refused::no_key(key))?;
     if head.size > most as u64 {
@@ -84,7 +84,7 @@ pub async fn read(hub: &Arc<Hub>, key: &str, most: usize) -> Outcome<Bytes> {
     Ok(all.freeze())
 }
 
-/// Makes a small object of these bytes.
+/// Writes a small object.
 pub async fn write(hub: &Arc<Hub>, key: &str, bytes: Bytes, kind: &str) -> Outcome<()> {
     let size = bytes.len() as u64;
     let etag = hex(&synod_md5::md5(&bytes));

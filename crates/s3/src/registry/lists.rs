@@ -1,4 +1,4 @@
-//! Which images there are, and which tags they have.
+//! The catalog and tag listings.
 
 use super::{BUCKET, json_answer, tag_key};
 use crate::error::{Outcome, Refused};
@@ -14,10 +14,10 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use synod_http::Body;
 
-/// Names of one answer, if the client does not want fewer.
+/// The default and maximum page size.
 const NAMES_MAX: usize = 10_000;
 
-/// What of all names a client asks for, and the header that leads to the rest.
+/// Returns the requested page of names, with a `Link` header to the next page.
 fn some(
     call: &Call,
     names: Vec<String>,
@@ -37,7 +37,7 @@ fn some(
     Ok(answer)
 }
 
-/// All images that have tags.
+/// Lists all repositories that have tags.
 pub async fn catalog(call: &Call) -> Outcome<Response<Body>> {
     call.hub.keys.barrier().await?;
     let read = |now: &dyn Snapshot| {
@@ -57,10 +57,10 @@ pub async fn catalog(call: &Call) -> Outcome<Response<Body>> {
     some(call, names.into_iter().collect(), |names| json!({ "repositories": names }))
 }
 
-/// The tags of an image.
+/// Returns all tags of a repository.
 pub async fn all_tags(hub: &Hub, name: &str) -> Outcome<Vec<String>> {
     let prefix = tag_key(name, "");
-    // Behind another slash there are tags of other images.
+    // Keys with a further slash belong to nested repositories.
     let (root, delimiter) = (keys::object(BUCKET, ""), "/".to_owned());
     let scan = Scan { root, prefix: prefix.clone(), delimiter, most: PAGE_MAX };
     let read = move |now: &dyn Snapshot| {
@@ -84,7 +84,7 @@ pub async fn all_tags(hub: &Hub, name: &str) -> Outcome<Vec<String>> {
     Ok(hub.keys.read(read).await?)
 }
 
-/// An answer with them.
+/// Serves a repository's tag list.
 pub async fn tags(call: &Call, name: &str) -> Outcome<Response<Body>> {
     call.hub.keys.barrier().await?;
     let tags = all_tags(&call.hub, name).await?;

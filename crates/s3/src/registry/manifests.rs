@@ -1,4 +1,4 @@
-//! Manifests, and the tags that name them.
+//! Manifests and tags.
 
 use super::path::Reference;
 use super::{at, blob_key, blobs, make_bucket, resolve, tag_key};
@@ -17,7 +17,7 @@ fn no_manifest(name: &str, digest: &Digest) -> Refused {
     Refused::new(StatusCode::NOT_FOUND, "MANIFEST_UNKNOWN", message)
 }
 
-/// An answer with a manifest.
+/// Serves a manifest.
 pub async fn get(
     call: Call,
     name: &str,
@@ -45,7 +45,7 @@ pub async fn get(
     }
 }
 
-/// Takes a manifest, and a tag for it.
+/// Stores a manifest, and tags it if the reference is a tag.
 pub async fn put(
     mut call: Call,
     name: &str,
@@ -79,7 +79,7 @@ pub async fn put(
     }
     blobs::write(&call.hub, &blob_key(&digest), text, &kind).await?;
     if let Reference::Tag(tag) = which {
-        // What it stood for may be on its way to somebody.
+        // Keep the previous manifest for now, since a pull of it may be in progress.
         if let Ok(before) = resolve(&call.hub, name, which).await {
             blobs::touch(&mut call, &before).await?;
         }
@@ -90,8 +90,8 @@ pub async fn put(
     Ok(at(StatusCode::CREATED, &place, Some(&digest)))
 }
 
-/// Removes a tag; or all tags of this image that stand for a manifest. The manifest goes when no other image has
-/// it, as layers do.
+/// Deletes a tag, or all of the repository's tags that point to a digest. Like layers, the manifest
+/// is garbage-collected once unreferenced.
 pub async fn delete(mut call: Call, name: &str, which: &Reference) -> Outcome<Response<Body>> {
     call.hub.keys.barrier().await?;
     let digest = resolve(&call.hub, name, which).await?;

@@ -1,6 +1,5 @@
-//! Container images: the API by which Docker and its like push and pull them (OCI distribution,
-//! Docker Registry HTTP API V2), over objects of one bucket. `/v2` can be no bucket: a name of one has
-//! three characters at least.
+//! A container registry (OCI distribution, Docker Registry HTTP API V2) backed by one bucket. `/v2`
+//! cannot collide with a bucket, whose name has at least three characters.
 //!
 //! | object in the bucket [`BUCKET`] | content |
 //! |---|---|
@@ -8,8 +7,8 @@
 //! | `tags/NAME/TAG` | the digest of a manifest |
 //!
 //! **Invariants**
-//! - An object below `blobs/` has the SHA-256 that it is named by.
-//! - What a manifest names was there when the manifest was taken.
+//! - An object under `blobs/` matches the SHA-256 in its name.
+//! - Everything that a manifest references existed when the manifest was accepted.
 
 mod blobs;
 mod lists;
@@ -41,9 +40,9 @@ use synod_oci::Digest;
 
 /// The bucket with all images.
 pub const BUCKET: &str = "synod-images";
-/// Days after which a push that was not finished goes.
+/// Days after which an incomplete push is aborted.
 const UNFINISHED_DAYS: u32 = 1;
-/// What the answers' errors are called. Anything else is named by its status.
+/// Registry error codes that pass through unchanged. Others are derived from the HTTP status.
 const CODES: [&str; 13] = [
     "BLOB_UNKNOWN",
     "BLOB_UPLOAD_INVALID",
@@ -60,22 +59,22 @@ const CODES: [&str; 13] = [
     "UNSUPPORTED",
 ];
 
-/// The object with what has this SHA-256.
+/// Returns the object key of a blob.
 pub fn blob_key(digest: &Digest) -> String {
     format!("blobs/sha256/{}", digest.hex())
 }
 
-/// The object that says what a tag stands for.
+/// Returns the key of the object that holds a tag's digest.
 fn tag_key(name: &str, tag: &str) -> String {
     format!("tags/{name}/{tag}")
 }
 
-/// Whether a request with this path is for the registry.
+/// Returns whether a request path belongs to the registry.
 pub fn has(path: &str) -> bool {
     path == "/v2" || path.starts_with("/v2/")
 }
 
-/// Answers a request, or says why not.
+/// Handles a registry request.
 pub async fn answer(hub: Arc<Hub>, request: Request) -> Outcome<Response<Body>> {
     let (head, body) = request.into_parts();
     let waits = head.headers.contains_key(EXPECT);
@@ -131,7 +130,7 @@ async fn operation(call: Call, path: Path, body: Incoming) -> Outcome<Response<B
     }
 }
 
-/// Who has sent a request: by HTTP's Basic, with the key pair that he also has for S3.
+/// Authenticates a request by HTTP Basic, with an S3 key pair as the credentials.
 async fn admit(hub: &Hub, head: &Parts) -> Outcome<Who> {
     let refused = |why: &str| {
         let message = format!(
@@ -158,7 +157,7 @@ async fn admit(hub: &Hub, head: &Parts) -> Outcome<Who> {
     }
 }
 
-/// A refusal as this API's clients understand it.
+/// Converts an error into the registry's JSON error response.
 pub fn refusal(refused: &Refused, with_body: bool) -> Response<Body> {
     let code = match refused.status {
         _ if CODES.contains(&refused.code) => refused.code,
@@ -190,7 +189,7 @@ fn json_answer(value: &serde_json::Value) -> Response<Body> {
     response
 }
 
-/// An answer that tells where something is, and what SHA-256 it has.
+/// Builds a response with a location and an optional digest header.
 fn at(status: StatusCode, location: &str, digest: Option<&Digest>) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
@@ -201,7 +200,7 @@ fn at(status: StatusCode, location: &str, digest: Option<&Digest>) -> Response<B
     response
 }
 
-/// Makes the bucket, if there is none.
+/// Creates the registry's bucket if it does not exist.
 pub async fn make_bucket(hub: &Hub) -> Outcome<()> {
     hub.keys.barrier().await?;
     let key = keys::bucket(BUCKET);
@@ -211,13 +210,13 @@ pub async fn make_bucket(hub: &Hub) -> Outcome<()> {
         change.put(key, &Bucket { created: time::now(), ..Bucket::default() });
         let rule = Rule::of_uploads("unfinished pushes", UNFINISHED_DAYS);
         change.put(keys::setting(BUCKET, crate::lifecycle::SETTING), &[rule]);
-        // If it was not made, another push has made it.
+        // A failed condition means that a concurrent push created it.
         hub.keys.commit(change).await?;
     }
     Ok(())
 }
 
-/// What is not there is called so by this API, whatever of it is missing.
+/// Replaces any 404 error with this registry error code.
 fn unknown(refused: Refused, code: &'static str, message: impl FnOnce() -> String) -> Refused {
     match refused.status {
         StatusCode::NOT_FOUND => Refused::new(StatusCode::NOT_FOUND, code, message()),
@@ -225,7 +224,7 @@ fn unknown(refused: Refused, code: &'static str, message: impl FnOnce() -> Strin
     }
 }
 
-/// The digest of a tag or of itself.
+/// Resolves a tag or digest reference to a digest.
 async fn resolve(hub: &Arc<Hub>, name: &str, which: &Reference) -> Outcome<Digest> {
     let tag = match which {
         Reference::Digest(digest) => return Ok(digest.clone()),

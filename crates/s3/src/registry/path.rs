@@ -1,33 +1,33 @@
-//! What a path of the registry names.
+//! Parsing of registry request paths.
 
 use crate::error::{Outcome, Refused};
 use crate::query::decode;
 use http::StatusCode;
 use synod_oci::{Digest, check_name, check_tag};
 
-/// What a path names; images by their names.
+/// A registry endpoint. The first field is the repository name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Path {
-    /// The registry itself.
+    /// The API version check.
     Base,
-    /// All images.
+    /// The repository catalog.
     Catalog,
     Tags(String),
     Manifest(String, Reference),
     Blob(String, Digest),
-    /// Where pushes of blobs begin.
+    /// The endpoint that starts blob uploads.
     Uploads(String),
     Upload(String, String),
 }
 
-/// Which manifest of an image is meant.
+/// A manifest reference.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reference {
     Tag(String),
     Digest(Digest),
 }
 
-/// Reads a path that begins with `/v2`.
+/// Parses a path that begins with `/v2`.
 pub fn read(path: &str) -> Outcome<Path> {
     let path = decode(path)?;
     let words: Vec<&str> = path.split('/').skip(2).collect();
@@ -36,7 +36,7 @@ pub fn read(path: &str) -> Outcome<Path> {
         let checked = check_name(&name);
         checked.map_err(|why| Refused::bad("NAME_INVALID", format!("{why}."))).map(|()| name)
     };
-    // Names have slashes, so that it shows at the end what is meant.
+    // Repository names may contain slashes, so match on the trailing segments.
     Ok(match &*words {
         [] | [""] => Path::Base,
         ["_catalog"] => Path::Catalog,
@@ -54,7 +54,7 @@ pub fn read(path: &str) -> Outcome<Path> {
     })
 }
 
-/// Uploads are named by the server.
+/// Checks that an upload ID has the form that the server generates.
 fn check_id(id: &str) -> Outcome<String> {
     match id.parse::<crate::blob_id::BlobId>() {
         Ok(_) => Ok(id.to_owned()),
@@ -67,7 +67,7 @@ pub fn uploads_unknown(id: &str) -> Refused {
     Refused::new(StatusCode::NOT_FOUND, "BLOB_UPLOAD_UNKNOWN", message)
 }
 
-/// Reads a digest.
+/// Parses a digest.
 pub fn digest_of(text: &str) -> Outcome<Digest> {
     text.parse().map_err(|why| Refused::bad("DIGEST_INVALID", format!("{why}.")))
 }

@@ -1,10 +1,13 @@
-//! Removes what no image needs any more: one of the nodes does it.
+//! Mark-and-sweep garbage collection of the registry. Runs on one node at a time.
 //!
 //! **Invariants**
-//! - What tags stand for stays, and what keys of jobs name by its digest, with all that these manifests name.
-//! - So does what was written, or lost its last name, within a day: a push may be about to name it.
-//! - If one of them cannot be read, nothing goes.
-//! - Nothing goes while a restore has left files of the registry in quarantine: they may be tags.
+//! - Manifests referenced by a tag, or by digest in a job's keys, are kept with everything they
+//!   reference.
+//! - Anything written or untagged within the last day is kept, since a push may be about to
+//!   reference it.
+//! - If any of these cannot be read, nothing is deleted.
+//! - Nothing is deleted while a restore has left registry files in quarantine, since they may be
+//!   tags.
 
 use super::{BUCKET, blobs};
 use crate::conditions::Conditions;
@@ -22,15 +25,15 @@ use synod_oci::{Digest, KINDS, MANIFEST_MAX, Manifest};
 
 const ROUND_EVERY: Duration = Duration::from_secs(3_600);
 const PAGE: usize = 1_000;
-/// Blobs that go in one round.
+/// The maximum number of deletion candidates per round.
 const REMOVED_MAX: usize = 10_000;
 const TAGS: &str = "tags/";
 const BLOBS: &str = "blobs/sha256/";
 
-/// What manifests name. They never change.
+/// A cache of each manifest's references. Manifests are immutable.
 type Known = BTreeMap<Digest, Vec<Digest>>;
 
-/// Does it until it is dropped. `jobs`: what the keys of jobs begin with.
+/// Collects garbage periodically until dropped. `jobs` is the key prefix of job records.
 pub async fn run(hub: Arc<Hub>, jobs: String) {
     let mut known = Known::new();
     loop {
@@ -43,17 +46,17 @@ pub async fn run(hub: Arc<Hub>, jobs: String) {
     }
 }
 
-/// What there is at one moment.
+/// The registry's state in one snapshot.
 #[derive(Default)]
 struct Found {
     tags: Vec<String>,
-    /// What is needed whatever else is.
+    /// The roots other than tags: recent manifests and digests in jobs.
     roots: Vec<Digest>,
-    /// What may go, and since when it is as it is.
+    /// The deletion candidates, with their revisions.
     old: Vec<(Digest, i64)>,
 }
 
-/// Calls `each` with all keys that begin so, and their values.
+/// Calls `each` for every pair under `prefix`.
 fn all(
     now: &dyn Snapshot,
     prefix: &[u8],
@@ -70,7 +73,7 @@ fn all(
     }
 }
 
-/// All digests in a text, whatever it is.
+/// Finds all digests in arbitrary text.
 fn digests(text: &[u8]) -> impl Iterator<Item = Digest> {
     let digest =
         |at: usize| std::str::from_utf8(text.get(at..at + Digest::LENGTH)?).ok()?.parse().ok();
@@ -108,7 +111,7 @@ fn look(now: &dyn Snapshot, jobs: &str, before: u64) -> Result<Found, Fault> {
     Ok(found)
 }
 
-/// Looks at everything once; how much went.
+/// Runs one collection, and returns the number of blobs deleted.
 async fn round(hub: &Arc<Hub>, jobs: &str, known: &mut Known, now: u64) -> Outcome<u64> {
     hub.keys.barrier().await?;
     let (jobs, before) = (jobs.to_owned(), now.saturating_sub(DAY_MS));
@@ -158,7 +161,7 @@ fn there<T>(found: Outcome<T>) -> Outcome<Option<T>> {
     }
 }
 
-/// What a manifest names. `None`: there is none now, or it is a layer.
+/// Returns a manifest's references, or `None` if the blob is missing or not a manifest.
 async fn named(hub: &Arc<Hub>, digest: &Digest) -> Outcome<Option<Vec<Digest>>> {
     let key = super::blob_key(digest);
     let Some((head, _)) = find(hub, BUCKET, &key).await? else { return Ok(None) };

@@ -1,4 +1,4 @@
-//! What no image needs goes after a day, and nothing else.
+//! Only unreferenced blobs are collected, and only after a day.
 
 use super::*;
 use crate::dial::Dialler;
@@ -6,7 +6,7 @@ use crate::registry::tests::{Docker, manifest};
 use crate::store::Store;
 use serde_json::json;
 
-/// What goes after so many hours.
+/// Runs a collection `hours` in the future, and returns the number of blobs deleted.
 async fn after(docker: &Docker, hours: u64) -> u64 {
     let dir = tempfile::tempdir().expect("a folder");
     let store = Store::open(dir.path()).expect("a store");
@@ -32,7 +32,7 @@ async fn what_no_image_needs_goes_after_a_day() {
     docker.push("x", "nobody's").await;
     assert_eq!(after(&docker, 23).await, 0);
     assert_eq!(after(&docker, 25).await, 1);
-    // One image is in a list, one in a job, and one has no name any more.
+    // One image is in an index, one is used by a job, and one is unreferenced.
     let digest = |text: &String| super::super::tests::digest(text);
     let entry = json!({ "mediaType": KINDS[0], "digest": digest(&texts[0]), "size": 1 });
     let list = json!({ "schemaVersion": 2, "manifests": [entry] }).to_string();

@@ -22,7 +22,7 @@ impl Docker {
         Docker(Nodes::start().await, basic("key", "secret"))
     }
 
-    /// The status, the place that the answer names, and its words.
+    /// Sends a request, and returns the status, location and body.
     pub async fn ask(
         &self,
         method: &str,
@@ -36,7 +36,7 @@ impl Docker {
         (status, place.unwrap_or_default().to_owned(), words)
     }
 
-    /// Sends a body in HTTP's chunks, without its length, as Docker does.
+    /// Sends a body with chunked transfer encoding, as Docker does.
     async fn patch(&self, path: &str, chunks: &[&str]) -> String {
         let mut stream =
             tokio::net::TcpStream::connect(self.0.serving[0].addresses[0]).await.expect("a node");
@@ -107,7 +107,7 @@ async fn an_image_is_pushed_and_pulled() {
     let (status, _, words) = docker.0.bare("GET", &blob, &range, b"").await;
     assert_eq!((status, &*words), (206, "lay"));
 
-    // Another tag and another image, whose blobs are there.
+    // Another tag and another repository reuse the existing blobs.
     let mount = format!("/v2/shop/blobs/uploads/?mount={layer}&from=team/shop");
     assert_eq!(docker.ask("POST", &mount, "", "").await.0, 201);
     for path in ["/v2/team/shop/manifests/latest", "/v2/team/manifests/1", "/v2/shop/manifests/1"] {
@@ -122,19 +122,19 @@ async fn an_image_is_pushed_and_pulled() {
         let (status, _, words) = docker.ask("GET", path, "", "").await;
         assert_eq!((status, serde_json::from_str(&words).ok()), (200, Some(says)), "{path}");
     }
-    // A list of images names manifests.
+    // An index references manifests.
     let entry = json!({ "mediaType": KINDS[0], "digest": digest(&text), "size": text.len() });
     let list = json!({ "schemaVersion": 2, "manifests": [entry] }).to_string();
     assert_eq!(docker.ask("PUT", "/v2/shop/manifests/all", KINDS[3], &list).await.0, 201);
 
-    // Who deletes a manifest deletes this image's tags of it, and no other's.
+    // Deleting a manifest deletes its tags in this repository only.
     assert_eq!(docker.ask("DELETE", tagged, "", "").await.0, 202);
     assert_eq!(docker.code("GET", tagged, "", "").await, (404, "MANIFEST_UNKNOWN".into()));
     assert_eq!(docker.ask("DELETE", &named, "", "").await.0, 202);
     assert_eq!(docker.ask("GET", "/v2/shop/manifests/1", "", "").await.0, 200);
     let gone = docker.code("GET", "/v2/team/shop/tags/list", "", "").await;
     assert_eq!(gone, (404, "NAME_UNKNOWN".into()));
-    // Clients of S3 see the same.
+    // S3 clients see the same blobs.
     let says = hex(&Kind::Sha256.sum(b"the layer"));
     docker.0.all_tell(&[("GET", "/synod-images?prefix=blobs%2F", "", 200, &says)]).await;
 }
@@ -143,10 +143,10 @@ async fn an_image_is_pushed_and_pulled() {
 async fn blobs_come_in_several_ways_and_wrong_ones_are_refused() {
     let docker = Docker::start().await;
     let uploads = "/v2/shop/blobs/uploads/";
-    // At once.
+    // A monolithic upload.
     let path = format!("{uploads}?digest={}", digest("at once"));
     assert_eq!(docker.ask("POST", &path, "", "at once").await.0, 201);
-    // In several requests, the last with the rest.
+    // A chunked upload, whose final request carries the last chunk.
     let begun = docker.ask("POST", uploads, "", "").await.1;
     docker.patch(&begun, &["one ", "two "]).await;
     docker.patch(&begun, &["three "]).await;
@@ -178,7 +178,7 @@ async fn blobs_come_in_several_ways_and_wrong_ones_are_refused() {
     ] {
         assert_eq!(docker.code("PUT", &path, kind, body).await, (status, code.into()), "{path}");
     }
-    // A layer is no manifest.
+    // A layer is not a manifest.
     let layer = format!("/v2/shop/manifests/{all}");
     assert_eq!(docker.code("GET", &layer, "", "").await, (404, "MANIFEST_UNKNOWN".into()));
     assert_eq!(docker.code("POST", "/v2/", "", "").await, (405, "UNSUPPORTED".into()));

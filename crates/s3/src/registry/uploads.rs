@@ -1,4 +1,4 @@
-//! Blobs that are being pushed: uploads in parts, of which each request brings one.
+//! Blob pushes, stored as multipart uploads with one part per request.
 
 use super::path::{digest_of, uploads_unknown};
 use super::{BUCKET, at, blob_key, blobs, make_bucket};
@@ -25,7 +25,7 @@ use synod_coord::txn::{is_there, written_at};
 use synod_http::Body;
 use synod_oci::Digest;
 
-/// Each failure means that a copy of the blob moved to another node.
+/// The retry limit for conflicts with rebalancing.
 const TRIES_MAX: usize = 20;
 
 fn upload_key(name: &str) -> String {
@@ -36,9 +36,9 @@ fn place(name: &str, id: &str) -> String {
     format!("/v2/{name}/blobs/uploads/{id}")
 }
 
-/// A push that has begun.
+/// A push in progress.
 struct Push {
-    /// As if a client of S3 had sent a part.
+    /// The request, rewritten as an S3 part upload.
     call: Call,
     id: String,
     sent: BTreeMap<u32, Part>,
@@ -61,7 +61,7 @@ impl Push {
         self.sent.values().map(|part| part.size).sum()
     }
 
-    /// Refuses bytes that do not follow those that came.
+    /// Rejects a chunk that does not start where the previous one ended.
     fn check_place(&self) -> Outcome<()> {
         let Some(text) = self.call.header("content-range") else { return Ok(()) };
         let from = text.trim_start_matches("bytes ").split('-').next();
@@ -74,12 +74,12 @@ impl Push {
         Err(refused.with(RANGE.as_str(), self.came()))
     }
 
-    /// Which bytes came, as clients read it.
+    /// Returns the `Range` header value for the bytes received.
     fn came(&self) -> String {
         format!("0-{}", self.size().max(1) - 1)
     }
 
-    /// Takes what a request brings.
+    /// Stores a request's body as the next part.
     async fn take(&mut self, body: Incoming) -> Outcome<()> {
         let number = self.sent.last_key_value().map_or(1, |(last, _)| last + 1);
         let may = match number > PARTS_MAX {
@@ -103,10 +103,10 @@ impl Push {
         Ok(())
     }
 
-    /// The SHA-256 of all that came.
+    /// Returns the SHA-256 of all data received.
     async fn digest(&self) -> Outcome<Digest> {
         let sum = match (self.sent.len(), self.sent.values().next()) {
-            // It was computed while the bytes passed.
+            // A single part was hashed during upload.
             (1, Some(part)) => part.sums.get(&Kind::Sha256).and_then(|sum| sums::decode(sum)),
             _ => None,
         };
@@ -131,12 +131,12 @@ async fn hash(hub: &Arc<Hub>, head: &Head) -> Outcome<Vec<u8>> {
     Ok(sum.finish())
 }
 
-/// Begins a push; takes all of it at once, if the request says what it brings.
+/// Starts a push, and completes it immediately if the request has a digest.
 pub async fn begin(call: Call, name: &str, body: Incoming) -> Outcome<Response<Body>> {
     make_bucket(&call.hub).await?;
     if let Some(digest) = call.query.get("mount") {
         let digest = digest_of(digest)?;
-        // All images of the bucket share their blobs.
+        // All repositories share their blobs.
         if blobs::is_there(&call.hub, &digest).await? {
             return Ok(at(StatusCode::CREATED, &blob_place(name, &digest), Some(&digest)));
         }
@@ -172,7 +172,7 @@ fn blob_place(name: &str, digest: &Digest) -> String {
     format!("/v2/{name}/blobs/{digest}")
 }
 
-/// Finds a push for a request with a body.
+/// Looks up a push, and drains the request body on failure.
 async fn found(call: Call, name: &str, id: &str, body: Incoming) -> Outcome<(Push, Incoming)> {
     let waits = call.head.headers.contains_key(EXPECT);
     match Push::find(call, name, id).await {
@@ -184,14 +184,14 @@ async fn found(call: Call, name: &str, id: &str, body: Incoming) -> Outcome<(Pus
     }
 }
 
-/// Takes more of a blob.
+/// Appends a chunk to a push.
 pub async fn more(call: Call, name: &str, id: &str, body: Incoming) -> Outcome<Response<Body>> {
     let (mut push, body) = found(call, name, id, body).await?;
     push.take(body).await?;
     Ok(far(&push, name, StatusCode::ACCEPTED))
 }
 
-/// Says how much came.
+/// Reports a push's progress.
 pub async fn status(call: Call, name: &str, id: &str) -> Outcome<Response<Body>> {
     Ok(far(&Push::find(call, name, id).await?, name, StatusCode::NO_CONTENT))
 }
@@ -203,19 +203,19 @@ fn far(push: &Push, name: &str, status: StatusCode) -> Response<Body> {
     answer
 }
 
-/// Ends a push without a blob.
+/// Cancels a push.
 pub async fn cancel(call: Call, name: &str, id: &str) -> Outcome<Response<Body>> {
     let push = Push::find(call, name, id).await?;
     abort_upload(&push.call.hub, (BUCKET, &push.call.key), id).await?;
     Ok(crate::settings::nothing())
 }
 
-/// Makes a blob of what came, if it has the digest that the client says.
+/// Completes a push if the data matches the client's digest.
 pub async fn finish(call: Call, name: &str, id: &str, body: Incoming) -> Outcome<Response<Body>> {
     let claimed = call.query.get("digest").unwrap_or_default().to_owned();
     let (mut push, body) = found(call, name, id, body).await?;
     push.take(body).await?;
-    // The records of what came last are read here.
+    // Make the last part's records visible locally.
     push.call.hub.keys.barrier().await?;
     let (hub, digest) = (push.call.hub.clone(), push.digest().await?);
     if digest.as_str() != claimed {
@@ -226,7 +226,7 @@ pub async fn finish(call: Call, name: &str, id: &str, body: Incoming) -> Outcome
     let created = at(StatusCode::CREATED, &blob_place(name, &digest), Some(&digest));
     let (parts, key, upload) = (push.parts(), blob_key(&digest), upload_key(name));
     let old = find(&hub, BUCKET, &key).await?.map(|(old, _)| old);
-    // What came is given up only if the stored data is proven to be readable.
+    // Discard a duplicate upload only if the stored data is verified to be readable.
     if let Some(old) = &old
         && hub.object_readability(old, Depth::Content).await? == Readability::Readable
         && blobs::touch(&mut push.call, &digest).await?
@@ -240,7 +240,7 @@ pub async fn finish(call: Call, name: &str, id: &str, body: Incoming) -> Outcome
     let kind = "application/octet-stream".to_owned();
     let headers = [(CONTENT_TYPE.as_str().to_owned(), kind)].into();
     let head = Head {
-        // It may be a manifest, and stays one.
+        // Keep the content type, since the blob may be a manifest.
         headers: old.map_or(headers, |old| old.headers),
         upload: id.to_owned(),
         ..joined(&parts)
@@ -251,7 +251,7 @@ pub async fn finish(call: Call, name: &str, id: &str, body: Incoming) -> Outcome
     Ok(created)
 }
 
-/// Says whose a blob is: what it would be called was not known when it was written.
+/// Records a blob's final object key, which was unknown during the upload.
 async fn give(hub: &Hub, blob: BlobId, key: &str) -> Outcome<()> {
     for _ in 0..TRIES_MAX {
         let Some(pair) = hub.keys.get(keys::blob(blob)).await? else { break };
