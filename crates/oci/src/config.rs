@@ -1,15 +1,15 @@
-//! How an image wants to be started: its configuration, and what a user says instead.
+//! Image configurations and user overrides.
 
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
-/// Where programs are looked for if an image does not say it, as Docker has it.
+/// Docker's default `PATH`, for images that set none.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// An image's configuration, as far as it matters for a start.
+/// The parts of an image configuration that are needed to start a container.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 pub struct Config {
-    /// What to start.
+    /// The execution parameters.
     #[serde(default)]
     config: Option<Start>,
 }
@@ -23,11 +23,11 @@ struct Start {
     cmd: Option<Vec<String>>,
     working_dir: String,
     stop_signal: Option<String>,
-    /// An object with the paths as its keys. It only causes a warning, so no other shape is refused.
+    /// A JSON object keyed by path. Any shape is accepted, since this field only causes a warning.
     volumes: serde_json::Value,
 }
 
-/// The signals that an image may want to be asked to end with, and their numbers.
+/// The stop signals recognized by name, with their numbers.
 const SIGNALS: [(&str, i32); 9] = [
     ("HUP", 1),
     ("INT", 2),
@@ -42,7 +42,7 @@ const SIGNALS: [(&str, i32); 9] = [
 const SIGNAL_MAX: i32 = 64;
 
 impl Config {
-    /// Reads one.
+    /// Parses an image configuration.
     pub fn read(text: &[u8]) -> Result<Config, String> {
         serde_json::from_slice(text).map_err(|e| format!("its configuration cannot be read: {e}"))
     }
@@ -51,8 +51,8 @@ impl Config {
         self.config.clone().unwrap_or_default()
     }
 
-    /// The program and its arguments: as with `docker run`, a command takes the place of the image's,
-    /// and its entry point stays before it.
+    /// Returns the program and its arguments. As with `docker run`, `said` replaces the image's
+    /// `CMD` and follows its `ENTRYPOINT`.
     pub fn command(&self, said: &[String]) -> Result<Vec<String>, String> {
         let start = self.start();
         let own = start.cmd.unwrap_or_default();
@@ -65,7 +65,7 @@ impl Config {
         }
     }
 
-    /// Its environment, with what is said besides.
+    /// Returns the image's environment, overridden by `said`.
     pub fn env(&self, said: &BTreeMap<String, String>, home: &str) -> BTreeMap<String, String> {
         let own = self.start().env.unwrap_or_default();
         let own = own.iter().filter_map(|pair| pair.split_once('='));
@@ -74,7 +74,7 @@ impl Config {
         own.chain(said.clone()).collect()
     }
 
-    /// The folder in which it begins.
+    /// Returns the working directory.
     pub fn folder(&self) -> String {
         match self.start().working_dir {
             folder if folder.starts_with('/') => folder,
@@ -82,18 +82,18 @@ impl Config {
         }
     }
 
-    /// As whom it runs: `NAME`, `NUMBER`, or one of them with `:GROUP`; empty: root.
+    /// Returns the user as `NAME` or `UID`, optionally with `:GROUP`. Empty means root.
     pub fn user(&self) -> String {
         self.start().user
     }
 
-    /// The paths that it declares with `VOLUME`.
+    /// Returns the paths declared with `VOLUME`.
     pub fn volumes(&self) -> Vec<String> {
         let volumes = self.start().volumes;
         volumes.as_object().map(|paths| paths.keys().cloned().collect()).unwrap_or_default()
     }
 
-    /// The number of the signal that asks it to end, if that is not TERM.
+    /// Returns the number of the image's stop signal, if it sets a valid one.
     pub fn stop_signal(&self) -> Option<i32> {
         let text = self.start().stop_signal?;
         let name = text.trim().to_ascii_uppercase();

@@ -1,9 +1,9 @@
-//! Container images, as the Open Container Initiative and Docker describe them: names, manifests,
-//! configurations, and what a runtime is told to start.
+//! OCI and Docker image formats: references, manifests, configurations and the runtime spec.
 //!
-//! **Why a crate**: the registry and the agents of jobs must agree on it, and neither needs the other.
+//! **Why a crate**: the registry and the job agents share these formats, and neither depends on the
+//! other.
 //!
-//! **Must not know**: files, sockets, where images are kept.
+//! **Must not know**: files, sockets, where images are stored.
 
 mod config;
 mod manifest;

@@ -1,11 +1,11 @@
-//! Manifests: what an image is made of, and which images one name stands for.
+//! Image manifests and multi-platform indexes.
 
 use crate::Digest;
 use serde::Deserialize;
 
-/// The longest manifest, as Docker's registry has it; bytes.
+/// The maximum manifest size in bytes, as in Docker's registry.
 pub const MANIFEST_MAX: usize = 4 << 20;
-/// Their media types: those of one image, and those of lists.
+/// The media types: two for image manifests, then two for indexes.
 pub const KINDS: [&str; 4] = [
     "application/vnd.docker.distribution.manifest.v2+json",
     "application/vnd.oci.image.manifest.v1+json",
@@ -13,44 +13,44 @@ pub const KINDS: [&str; 4] = [
     "application/vnd.oci.image.index.v1+json",
 ];
 
-/// Something that a manifest names.
+/// A manifest's reference to content.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Descriptor {
-    /// What it is.
+    /// The content's media type.
     #[serde(default)]
     pub media_type: String,
-    /// Its content's.
+    /// The content's digest.
     pub digest: Digest,
-    /// Bytes.
+    /// The size in bytes.
     pub size: u64,
-    /// Of an image in a list: where it runs.
+    /// The platform of an index entry.
     #[serde(default)]
     pub platform: Option<Platform>,
-    /// It is to be had there, and perhaps not in the registry.
+    /// External URLs of content that may not be in the registry.
     #[serde(default)]
     pub urls: Vec<String>,
 }
 
-/// Where an image runs.
+/// The platform that an image runs on.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
 pub struct Platform {
-    /// As Go names it: `amd64`.
+    /// The architecture in Go's naming, such as `amd64`.
     #[serde(default)]
     pub architecture: String,
-    /// `linux`
+    /// The operating system, such as `linux`.
     #[serde(default)]
     pub os: String,
 }
 
-/// See the file's header.
+/// An image manifest or index.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Manifest {
     /// One image.
     Image {
-        /// How it is started.
+        /// The image configuration.
         config: Descriptor,
-        /// Its files, the lowest layer first.
+        /// The file system layers, base layer first.
         layers: Vec<Descriptor>,
     },
     /// The same image for several platforms.
@@ -72,7 +72,7 @@ struct Document {
 }
 
 impl Manifest {
-    /// Reads one; `kind` is the media type that it was sent or kept with.
+    /// Parses a manifest that was sent or stored with the media type `kind`.
     pub fn read(kind: &str, text: &[u8]) -> Result<Manifest, String> {
         if !KINDS.contains(&kind) {
             return Err(format!("{kind:?} is the type of no manifest that is known here"));
@@ -94,7 +94,7 @@ impl Manifest {
         }
     }
 
-    /// All that it names and that has to be there with it.
+    /// Returns the referenced content that the registry must hold.
     pub fn needs(&self) -> Vec<&Descriptor> {
         match self {
             Manifest::Image { config, layers } => {
@@ -107,7 +107,7 @@ impl Manifest {
 }
 
 impl Platform {
-    /// Whether it runs on Linux with this architecture, as Rust names it.
+    /// Returns whether this is Linux on `arch`, which uses Rust's naming.
     pub fn fits(&self, arch: &str) -> bool {
         let own = match arch {
             "x86_64" => "amd64",

@@ -1,37 +1,37 @@
-//! What images and their parts are called.
+//! Image references, tags and digests.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// Docker's limits, characters.
+/// Docker's length limits, in characters.
 const NAME_MAX: usize = 255;
 const TAG_MAX: usize = 128;
 const SHA256: &str = "sha256:";
-/// The tag of who names none.
+/// The default tag.
 const LATEST: &str = "latest";
 
-/// The SHA-256 of some content, by which it is named: `sha256:` and 64 digits.
+/// A content digest: `sha256:` and 64 hex digits.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Digest(String);
 
 impl Digest {
-    /// Characters of its text.
+    /// The length of a digest string.
     pub const LENGTH: usize = SHA256.len() + 64;
 
-    /// Of a sum.
+    /// Creates a digest from a raw SHA-256.
     pub fn of(sum: &[u8]) -> Digest {
         let digits: String = sum.iter().map(|byte| format!("{byte:02x}")).collect();
         Digest(format!("{SHA256}{digits}"))
     }
 
-    /// Its digits.
+    /// Returns the hex digits.
     pub fn hex(&self) -> &str {
         &self.0[SHA256.len()..]
     }
 
-    /// As it is written.
+    /// Returns the full digest string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -70,7 +70,7 @@ impl fmt::Display for Digest {
     }
 }
 
-/// Refuses what can be no image's name.
+/// Validates a repository name.
 pub fn check_name(name: &str) -> Result<(), String> {
     let part = |part: &str| {
         let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
@@ -87,7 +87,7 @@ pub fn check_name(name: &str) -> Result<(), String> {
     ))
 }
 
-/// Refuses what can be no tag.
+/// Validates a tag.
 pub fn check_tag(tag: &str) -> Result<(), String> {
     let inner = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let all = tag.chars().all(|c| inner(c) || ".-".contains(c));
@@ -100,16 +100,16 @@ pub fn check_tag(tag: &str) -> Result<(), String> {
     }
 }
 
-/// An image as a person names it: `shop`, `shop:1.8`, `127.0.0.1:9000/shop:1.8`, `shop@sha256:…`.
+/// An image reference: `shop`, `shop:1.8`, `127.0.0.1:9000/shop:1.8`, `shop@sha256:…`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Named {
-    /// `HOST` or `HOST:PORT` of its registry, if that was said.
+    /// The registry's `HOST` or `HOST:PORT`, if given.
     pub registry: Option<String>,
-    /// Its name there.
+    /// The repository name.
     pub name: String,
-    /// Its tag; `latest` if none was said.
+    /// The tag, which defaults to `latest`.
     pub tag: String,
-    /// Exactly this one, whatever the tag stands for.
+    /// The pinned digest, which takes precedence over the tag.
     pub digest: Option<Digest>,
 }
 
@@ -121,7 +121,7 @@ impl FromStr for Named {
             Some((rest, digest)) => (rest, Some(digest.parse()?)),
             None => (text, None),
         };
-        // Docker's rule: what looks like a host is one.
+        // As in Docker, a first component that looks like a host is the registry.
         let is_host = |first: &str| {
             let begins = first.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '[');
             begins && (first.contains(['.', ':']) || first == "localhost")

@@ -1,11 +1,11 @@
-//! What a runtime (runc, crun) is told to start: `config.json` of a bundle. What a program may do is what
-//! Docker allows by default, with the network and the processes of the machine.
+//! The OCI runtime spec (`config.json`) for runc and crun. Containers get Docker's default
+//! privileges, and share the host's network and PID namespaces.
 
 use crate::User;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// Docker's, but for `NET_RAW`: the network is the machine's, and who has that can read all of it.
+/// Docker's default capabilities without `NET_RAW`, which would allow sniffing the host network.
 const CAPABILITIES: [&str; 13] = [
     "CAP_AUDIT_WRITE",
     "CAP_CHOWN",
@@ -21,7 +21,7 @@ const CAPABILITIES: [&str; 13] = [
     "CAP_SETUID",
     "CAP_SYS_CHROOT",
 ];
-/// What nobody sees there, and what nobody changes.
+/// Paths hidden from the container.
 const MASKED: [&str; 10] = [
     "/proc/acpi",
     "/proc/asound",
@@ -36,7 +36,7 @@ const MASKED: [&str; 10] = [
 ];
 const READ_ONLY: [&str; 5] =
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
-/// Target, kind and options.
+/// The destination, type and options of each standard mount.
 const MOUNTS: [(&str, &str, &[&str]); 7] = [
     ("/proc", "proc", &["nosuid", "noexec", "nodev"]),
     ("/dev", "tmpfs", &["nosuid", "strictatime", "mode=755", "size=65536k"]),
@@ -51,27 +51,27 @@ const MOUNTS: [(&str, &str, &[&str]); 7] = [
     ("/dev/shm", "tmpfs", &["nosuid", "noexec", "nodev", "mode=1777", "size=65536k"]),
 ];
 
-/// A program in a container.
+/// The parameters of a container.
 #[derive(Clone, Debug)]
 pub struct Spec {
-    /// The folder with its files.
+    /// The root file system directory.
     pub root: String,
-    /// It and its arguments.
+    /// The program and its arguments.
     pub command: Vec<String>,
-    /// Its environment.
+    /// The environment variables.
     pub env: BTreeMap<String, String>,
-    /// Where it begins.
+    /// The working directory.
     pub folder: String,
-    /// As whom.
+    /// The user to run as.
     pub user: User,
-    /// Its control groups, seen from those of the runtime.
+    /// The cgroup path, relative to the runtime's cgroup.
     pub group: String,
-    /// Files of the machine that it can read, and where.
+    /// Read-only bind mounts, as (host path, container path).
     pub shown: Vec<(String, String)>,
 }
 
 impl Spec {
-    /// The document.
+    /// Returns the contents of `config.json`.
     pub fn document(&self) -> Value {
         let mount = |(target, kind, options): &(&str, &str, &[&str])| json!({ "destination": target, "type": kind, "source": kind, "options": options });
         let show = |(file, target): &(String, String)| {
@@ -99,7 +99,7 @@ impl Spec {
             "mounts": mounts.collect::<Vec<_>>(),
             "linux": {
                 "cgroupsPath": self.group,
-                // Runtimes add those that every program needs.
+                // Runtimes add the default devices.
                 "resources": { "devices": [{ "allow": false, "access": "rwm" }] },
                 "namespaces": [{ "type": "mount" }, { "type": "ipc" }],
                 "maskedPaths": MASKED,

@@ -1,26 +1,26 @@
-//! As whom a program runs in an image, by the image's own lists of users and groups.
+//! Resolves a container's user from the image's `passwd` and `group` files.
 
-/// A user with his groups.
+/// A resolved user with its groups.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct User {
-    /// His number.
+    /// The user ID.
     pub uid: u32,
-    /// His group's.
+    /// The primary group ID.
     pub gid: u32,
-    /// Those of the other groups that he is in.
+    /// The supplementary group IDs.
     pub groups: Vec<u32>,
-    /// His folder.
+    /// The home directory.
     pub home: String,
 }
 
-/// The fields of each line.
+/// Splits each line into its colon-separated fields.
 fn lines(text: &str) -> impl Iterator<Item = Vec<&str>> {
     text.lines().map(|line| line.split(':').collect())
 }
 
 impl User {
-    /// Reads `NAME`, `NUMBER`, and one of them with `:GROUP`. `passwd` and `group` are the image's files of
-    /// these names, or empty.
+    /// Resolves `NAME` or `UID`, optionally with `:GROUP`. `passwd` and `group` are the contents of
+    /// the image's files, or empty.
     pub fn find(wanted: &str, passwd: &str, group: &str) -> Result<User, String> {
         let (user, own_group) = wanted.split_once(':').unwrap_or((wanted, ""));
         let user = if user.is_empty() { "0" } else { user };
@@ -48,7 +48,7 @@ impl User {
             !name.is_empty() && members.split(',').any(|member| member == name)
         };
         let of = |fields: Vec<&str>| fields.get(2)?.parse().ok();
-        // Who names a group has no others.
+        // An explicit group disables supplementary groups.
         let groups = lines(group).filter(|fields| own_group.is_empty() && has(fields));
         let groups = groups.filter_map(of).filter(|other| *other != gid).collect();
         let home = field(5).filter(|home| !home.is_empty()).unwrap_or("/").to_owned();
