@@ -1,4 +1,4 @@
-//! The images that a node has unpacked.
+//! A node's cache of unpacked images.
 
 use crate::Registry;
 use crate::unpack::{self, BYTES_MAX};
@@ -13,42 +13,42 @@ use synod_disk::{Cache, Entry};
 use synod_oci::{Config, Digest};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-/// Images that no task uses and that stay, so that the next one begins at once.
+/// The number of unused images kept so that later tasks start immediately.
 const UNUSED_MAX: usize = 10;
-/// What is in an image's folder.
+/// The entries of an image's directory.
 const ROOT: &str = "root";
 const CONFIG: &str = "config.json";
-/// Folders with this beginning are not whole, or about to go.
+/// The prefix of directories that are being unpacked or deleted.
 const PARTIAL: &str = "partial-";
 
-/// An unpacked image. It stays as long as somebody has this.
+/// An unpacked image, which is not evicted while a reference exists.
 #[derive(Debug)]
 pub struct Image {
-    /// Its files, which nobody changes.
+    /// The read-only root file system.
     pub root: PathBuf,
-    /// How it wants to be started.
+    /// The image configuration.
     pub config: Config,
 }
 
-/// One that is there, or is made by whoever has the lock.
+/// A cache slot. The lock is held while the image is unpacked.
 type Slot = Arc<Mutex<Option<Arc<Image>>>>;
 
-/// See the file's header.
+/// A cache of unpacked images.
 pub struct Images {
     folder: PathBuf,
     unpacked: Arc<Unpacked>,
 }
 
-/// The images in a folder. Unused ones give way when the disk is nearly full.
+/// The images in a directory. Unused ones are evicted when the disk is nearly full.
 struct Unpacked {
     folder: PathBuf,
     slots: Lock<BTreeMap<Digest, Slot>>,
 }
 
 impl Images {
-    /// Opens the folder; what was not finished goes.
+    /// Opens the cache directory, and removes incomplete images.
     pub fn open(folder: &Path) -> io::Result<Images> {
-        // Nobody else of the machine finds programs there that run as their owner.
+        // Mode 0700 keeps other host users away from the images' setuid programs.
         DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
         for entry in fs::read_dir(folder)? {
             let entry = entry?;
@@ -61,14 +61,14 @@ impl Images {
         Ok(Images { folder: folder.to_owned(), unpacked })
     }
 
-    /// An image, from the registry if it is not here. Others who want it wait for the same.
+    /// Returns an image, pulling it if it is not cached. Concurrent callers share one pull.
     pub async fn get(
         self: &Arc<Self>,
         digest: &Digest,
         registry: impl Future<Output = Result<Registry, String>> + Send + 'static,
     ) -> Result<Arc<Image>, String> {
         let (images, digest) = (self.clone(), digest.clone());
-        // It goes on if nobody waits any more: the next task finds it.
+        // The pull continues if the caller is cancelled, so the next task finds the image.
         let made = tokio::spawn(async move {
             let mut slot = images.unpacked.slot(&digest).lock_owned().await;
             if let Some(image) = &*slot {
@@ -93,7 +93,7 @@ impl Images {
     fn load(&self, digest: &Digest) -> io::Result<Image> {
         let folder = self.folder.join(digest.hex());
         let config = Config::read(&fs::read(folder.join(CONFIG))?).map_err(io::Error::other)?;
-        // When it was last used.
+        // The modification time records the last use.
         fs::File::open(&folder)?.set_modified(SystemTime::now())?;
         Ok(Image { root: folder.join(ROOT), config })
     }
@@ -113,7 +113,7 @@ impl Images {
         let (config, layers) = registry.manifest(digest)?;
         let root = folder.join(ROOT);
         fs::create_dir_all(&root)?;
-        // Its programs may run as any user.
+        // The image's programs may run as any user.
         fs::set_permissions(&root, Permissions::from_mode(0o755))?;
         fs::write(folder.join(CONFIG), config)?;
         let mut left = BYTES_MAX;
@@ -123,7 +123,7 @@ impl Images {
         Ok(())
     }
 
-    /// Removes those that were not used for longest, if there are too many.
+    /// Evicts the least recently used images beyond `UNUSED_MAX`.
     fn tidy(&self) {
         let mut unused = self.unpacked.entries();
         unused.sort_by_key(|entry| std::cmp::Reverse(entry.used));
@@ -142,7 +142,7 @@ impl Unpacked {
         slots.entry(digest.clone()).or_default().clone()
     }
 
-    /// Locks the slot of the image in this folder, if no task uses or unpacks the image.
+    /// Locks the slot of the image in this directory, if no task is using or unpacking the image.
     fn lock_unused(&self, folder: &Path) -> Option<OwnedMutexGuard<Option<Arc<Image>>>> {
         let digest = format!("sha256:{}", folder.file_name()?.to_str()?).parse().ok()?;
         let slot = self.slot(&digest).try_lock_owned().ok()?;
@@ -150,8 +150,8 @@ impl Unpacked {
     }
 }
 
-/// Whether a container runs on the image with this digest. One that an earlier agent has started holds
-/// no slot until the new agent has adopted it.
+/// Returns whether a container runs on the image with this digest. A container started by an
+/// earlier agent holds no slot until the new agent adopts it.
 fn is_mounted(hex: &str) -> bool {
     let mut processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     processes.any(|process| {

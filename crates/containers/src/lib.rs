@@ -1,11 +1,11 @@
-//! Runs programs in container images that are in Synod's objects.
+//! Runs tasks in container images from Synod's object store.
 //!
-//! An image is unpacked once on a node, and its tasks share that. Each has a layer of its own above it for
-//! what it writes. The program is started by runc or crun.
+//! Each image is unpacked once per node and shared by its tasks. Each task gets its own writable
+//! overlay, and is started by runc or crun.
 //!
 //! **Invariants**
-//! - An image is in its folder whole or not at all, and stays as long as a task uses it.
-//! - What a task has mounted is gone when its last process has ended, whoever ended it.
+//! - An image's directory is complete or absent, and exists as long as a task uses it.
+//! - A task's mounts disappear when its last process exits, for whatever reason.
 //!
 //! **Must not know**: jobs, the scheduler.
 

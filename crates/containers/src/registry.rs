@@ -1,4 +1,4 @@
-//! Where images come from: the objects of this cluster.
+//! Pulls images from the cluster's object store.
 
 use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind, Read};
@@ -9,29 +9,29 @@ use synod_s3::client::{Account, Buckets, Place};
 use synod_s3::{ACCESS, Access, IMAGES, NODES, Node};
 use tokio::net::TcpStream;
 
-/// A node that does not take a connection by then is passed over.
+/// The connect timeout, after which the next node is tried.
 const CONNECT_WITHIN: Duration = Duration::from_secs(1);
-/// The longest configuration of an image, bytes.
+/// The maximum size of an image configuration, in bytes.
 const CONFIG_MAX: u64 = 8 << 20;
-/// The most layers of an image. Docker builds no more than about 125.
+/// The maximum number of layers per image. Docker builds at most about 125.
 const LAYERS_MAX: usize = 500;
 const REGION: &str = "us-east-1";
 
-/// An image as somebody has named it, and which one that was then.
+/// An image reference and the digest that it resolved to.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Resolved {
-    /// As it was typed.
+    /// The reference as the user wrote it.
     pub name: String,
-    /// Its manifest's, or that of a list for several platforms. `None`: nobody has looked yet.
+    /// The digest of the manifest or index, or `None` if not yet resolved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<Digest>,
 }
 
-/// See the file's header.
+/// A client for the cluster's image registry.
 #[derive(Clone)]
 pub struct Registry {
     buckets: Buckets,
-    /// `HOST:PORT` of the nodes with objects.
+    /// The `HOST:PORT` of each storage node.
     hosts: Vec<String>,
 }
 
@@ -46,7 +46,7 @@ fn check_layer_count(count: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// A node that answers, best this one.
+/// Returns the first URL that accepts a connection.
 async fn reached(urls: &[String]) -> Option<&String> {
     for url in urls {
         let connected = tokio::time::timeout(CONNECT_WITHIN, TcpStream::connect(host_of(url)));
@@ -58,8 +58,8 @@ async fn reached(urls: &[String]) -> Option<&String> {
 }
 
 impl Registry {
-    /// Finds it by the cluster's keys, or by the variables of S3's clients if they may not be read. `near`: the
-    /// node to be asked first.
+    /// Discovers the registry from the cluster's keys, or from the AWS environment variables if the
+    /// keys are unreadable. Prefers the node `near`.
     pub async fn find(client: &Client, near: &str) -> Result<Registry, String> {
         let variable = |name: &str| std::env::var(name).ok();
         let (pair, nodes) = match (client.get(ACCESS).await, client.list(NODES).await) {
@@ -110,7 +110,7 @@ impl Registry {
         Registry::place(format!("blobs/sha256/{}", digest.hex()))
     }
 
-    /// Which image a name stands for now. It may wait for answers.
+    /// Resolves an image reference to its current digest. Blocks on network I/O.
     pub fn resolve(&self, text: &str) -> Result<Digest, String> {
         let named: Named = text.parse()?;
         let own = &self.hosts[0];
@@ -144,19 +144,19 @@ impl Registry {
         String::from_utf8_lossy(&digest).trim().parse()
     }
 
-    /// The paths that an image declares with `VOLUME`. It may wait for answers.
+    /// Returns the paths that an image declares with `VOLUME`. Blocks on network I/O.
     pub fn volumes(&self, image: &Resolved) -> Result<Vec<String>, String> {
         let digest = image.digest.clone().map_or_else(|| self.resolve(&image.name), Ok)?;
         let (config, _) = self.manifest(&digest).map_err(|e| e.to_string())?;
         Ok(Config::read(&config)?.volumes())
     }
 
-    /// A layer, from its first byte on.
+    /// Opens a layer for reading.
     pub fn layer(&self, layer: &Descriptor) -> impl Read + use<> {
         self.buckets.read(&Registry::blob(&layer.digest), 0, layer.size, None).begin()
     }
 
-    /// A small blob, which is what its digest says.
+    /// Reads a small blob and verifies its digest.
     fn small(&self, digest: &Digest, most: u64) -> io::Result<Vec<u8>> {
         let mut content = Vec::new();
         let mut source = self.buckets.read(&Registry::blob(digest), 0, most, None).take(most + 1);
@@ -168,11 +168,11 @@ impl Registry {
         Ok(content)
     }
 
-    /// The configuration and the layers of an image, of a list the one for this machine.
+    /// Returns an image's configuration and layers. For an index, selects this machine's platform.
     pub fn manifest(&self, digest: &Digest) -> io::Result<(Vec<u8>, Vec<Descriptor>)> {
         let read = |digest: &Digest| {
             let text = self.small(digest, MANIFEST_MAX as u64)?;
-            // Its type is not in the blob: only one can read it.
+            // The blob does not carry its media type, so try each.
             let read = KINDS.iter().map(|kind| Manifest::read(kind, &text));
             let read = read.reduce(|found, next| found.or(next));
             read.unwrap_or_else(|| Err("no type is known".into())).map_err(io::Error::other)

@@ -1,4 +1,4 @@
-//! What a task finds as its root folder: its image, and above it a layer of its own.
+//! Sets up a task's root file system: the image plus a writable overlay.
 
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
@@ -9,16 +9,16 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-/// The folders of a task's own layer: what it sees, what it writes, and what the system needs for that.
+/// The overlay's mount point, upper directory and work directory.
 pub(crate) const ROOT: &str = "root";
 pub(crate) const UPPER: &str = "upper";
 pub(crate) const WORK: &str = "work";
 const NOT_RUNNABLE: i32 = 126;
 
-/// Becomes the command, with an image's files and a layer of its own in the bundle's folder `root`. Returns
-/// only if it cannot: with an exit code, and why.
+/// Mounts the image with an overlay at the bundle's `root` directory, and executes the command.
+/// Returns only on failure, with an exit code and a message.
 ///
-/// Only this process and what it starts see what it mounts, so that nobody has to take it down.
+/// The mount lives in a private mount namespace, so it needs no cleanup.
 pub fn contain(image: &Path, bundle: &Path, command: &[String]) -> (i32, String) {
     let prepared = layered(image, bundle).or_else(|_| copied(image, &bundle.join(ROOT)));
     if let Err(e) = prepared {
@@ -33,7 +33,7 @@ pub fn contain(image: &Path, bundle: &Path, command: &[String]) -> (i32, String)
 
 #[allow(unsafe_code)]
 fn layered(image: &Path, bundle: &Path) -> io::Result<()> {
-    // SAFETY: this thread gets a table of mounts of its own, and keeps its table of files.
+    // SAFETY: this thread unshares only its mount namespace, and keeps its file descriptor table.
     unsafe { unshare_unsafe(UnshareFlags::NEWNS)? };
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
     let mut options = Vec::new();
@@ -43,7 +43,7 @@ fn layered(image: &Path, bundle: &Path) -> io::Result<()> {
         (",workdir=", &bundle.join(WORK)),
     ] {
         let folder = folder.as_os_str().as_bytes();
-        // These have a meaning there.
+        // These characters are special in overlayfs mount options.
         if folder.iter().any(|byte| b",:\\".contains(byte)) {
             return Err(io::ErrorKind::InvalidInput.into());
         }
@@ -54,7 +54,7 @@ fn layered(image: &Path, bundle: &Path) -> io::Result<()> {
     Ok(mount("overlay", bundle.join(ROOT), "overlay", MountFlags::empty(), Some(&*options))?)
 }
 
-/// Where the system has no layers, the task gets a copy.
+/// Copies the image, as a fallback where overlayfs is unavailable.
 fn copied(image: &Path, root: &Path) -> io::Result<()> {
     let mut command = Command::new("cp");
     command.args(["--archive", "--reflink=auto"]).arg(image.join(".")).arg(root);

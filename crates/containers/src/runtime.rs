@@ -1,4 +1,4 @@
-//! The program that starts containers: runc, or crun if that works here.
+//! The OCI runtime: runc, with crun as a fallback.
 
 use crate::Image;
 use crate::root::{ROOT, UPPER, WORK};
@@ -14,37 +14,37 @@ use std::time::Duration;
 use synod_oci::{Spec, User};
 use tokio::process::Command;
 
-/// Those that are tried, in this order.
+/// The runtimes to try, in order.
 const KNOWN: [&str; 2] = ["runc", "crun"];
-/// Where they are on most machines, if `PATH` does not say so.
+/// Standard directories that are appended to `PATH`.
 const MORE_PATH: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/local/bin:/usr/bin:/bin";
-/// How long one may take to start a container, and to remove one.
+/// The timeout for runtime commands that probe or delete a container.
 const WITHIN: Duration = Duration::from_secs(30);
-/// The files of the machine by which programs find others.
+/// The host's name resolution files, which are mounted into each container.
 const SHOWN: [&str; 2] = ["/etc/resolv.conf", "/etc/hosts"];
 const LOG: &str = "log";
 const PID_FILE: &str = "pid";
 const PROBE: &str = "probe";
 
-/// See the file's header.
+/// An OCI runtime that works on this machine.
 #[derive(Clone, Debug)]
 pub struct Runtime {
     program: &'static str,
-    /// Where it notes what runs.
+    /// The runtime's state directory.
     state: PathBuf,
 }
 
 /// A task that is to run in a container.
 pub struct Task<'a> {
-    /// Its name, which no other task of the node has.
+    /// The task's name, unique on the node.
     pub name: &'a str,
-    /// Its own folder, which is made.
+    /// The task's bundle directory, which will be created.
     pub folder: &'a Path,
-    /// What to run in place of the image's own command.
+    /// The command that overrides the image's `CMD`.
     pub command: &'a [String],
-    /// Variables beside the image's own.
+    /// Environment variables in addition to the image's.
     pub env: &'a BTreeMap<String, String>,
-    /// Its control groups, seen from those of this process.
+    /// The cgroup path, relative to this process's cgroup.
     pub group: &'a str,
 }
 
@@ -53,7 +53,7 @@ fn path() -> String {
     if own.is_empty() { MORE_PATH.into() } else { format!("{own}:{MORE_PATH}") }
 }
 
-/// A program that ends at once, for this kind of processor.
+/// Builds a minimal ELF executable for this architecture that exits immediately.
 fn ends_at_once() -> Option<Vec<u8>> {
     let (machine, code): (u16, &[u8]) = match std::env::consts::ARCH {
         // exit(0)
@@ -67,7 +67,7 @@ fn ends_at_once() -> Option<Vec<u8>> {
     let mut file = vec![0x7f, b'E', b'L', b'F', 2, 1, 1];
     file.resize(16, 0);
     let mut put = |bytes: &[u8]| file.extend_from_slice(bytes);
-    // A program, one segment of which is loaded.
+    // The ELF header and one loadable segment.
     put(&2_u16.to_le_bytes());
     put(&machine.to_le_bytes());
     put(&1_u32.to_le_bytes());
@@ -82,9 +82,9 @@ fn ends_at_once() -> Option<Vec<u8>> {
 }
 
 impl Runtime {
-    /// Finds one that can start a container on this machine, by starting one. `folder` is for what it notes;
-    /// the container's control groups are made in `groups`, which are seen from those of this process.
-    /// Containers of an earlier process are removed, but for those that `stay` names.
+    /// Finds a working runtime by starting a probe container. `folder` holds the runtime's state.
+    /// The probe's cgroup is created under `groups`, relative to this process's cgroup. Containers
+    /// left by an earlier process are removed, except those in `stay`.
     pub async fn find(
         folder: &Path,
         groups: &str,
@@ -135,7 +135,7 @@ impl Runtime {
         Ok(())
     }
 
-    /// Runs it to its end; gives what it says.
+    /// Runs the runtime to completion, and returns its stdout.
     async fn run(&self, args: &[&str]) -> io::Result<String> {
         let mut command = Command::new(self.program);
         command.args(args).env("PATH", path()).stdin(Stdio::null()).kill_on_drop(true);
@@ -148,7 +148,7 @@ impl Runtime {
         }
     }
 
-    /// The file to which the runtime writes the process ID of a task's main process.
+    /// Returns the file to which the runtime writes the PID of a task's main process.
     pub fn pid_file(folder: &Path) -> PathBuf {
         folder.join(PID_FILE)
     }
@@ -158,14 +158,14 @@ impl Runtime {
         let (state, log) = (show(self.state.clone()), show(bundle.join(LOG)));
         let pid_file = show(Runtime::pid_file(bundle));
         let bundle = show(bundle.to_owned());
-        // What it was is still to be seen when it has ended.
+        // `--keep` preserves the container's state for inspection after it exits.
         let words = [self.program, "--root", &state, "--log", &log, "--log-format", "json"];
         let run = ["run", "--keep", "--pid-file", &pid_file, "--bundle", &bundle, name];
         words.iter().chain(&run).map(|word| (*word).to_owned()).collect()
     }
 
-    /// Writes down what a task is to run. Gives the command that starts it, and what that needs of the
-    /// environment: it has to be called by [`crate::contain`].
+    /// Writes a task's bundle. Returns the command and environment that start the task, which must
+    /// be run through [`crate::contain`].
     pub fn prepare(
         &self,
         image: &Image,
@@ -186,12 +186,12 @@ impl Runtime {
             shown: SHOWN.iter().filter_map(found).collect(),
         };
         let write = || {
-            // Nobody else of the machine finds programs there that run as their owner.
+            // Mode 0700 keeps other host users away from the container's setuid programs.
             DirBuilder::new().recursive(true).mode(0o700).create(task.folder)?;
             for folder in [ROOT, UPPER, WORK] {
                 fs::create_dir(task.folder.join(folder))?;
             }
-            // The program's root folder is this one with the image's files.
+            // The overlay's root directory takes its owner and mode from the upper directory.
             let (root, upper) = (fs::metadata(&image.root)?, task.folder.join(UPPER));
             chown(&upper, Some(root.uid()), Some(root.gid()))?;
             fs::set_permissions(&upper, root.permissions())?;
@@ -201,12 +201,12 @@ impl Runtime {
         Ok((self.args(task.name, task.folder), [("PATH".to_owned(), path())].into()))
     }
 
-    /// Why a task's program did not begin, if that is so.
+    /// Returns the runtime's error if the task failed to start.
     pub fn why_not(&self, folder: &Path) -> Option<String> {
         why_not(&fs::read_to_string(folder.join(LOG)).ok()?)
     }
 
-    /// Removes what is left of a container, when its program has ended.
+    /// Deletes a container's state after it has exited.
     pub async fn delete(&self, name: &str) {
         if let Err(e) = self
             .run(&["--root", &self.state.display().to_string(), "delete", "--force", name])
@@ -216,7 +216,7 @@ impl Runtime {
         }
     }
 
-    /// The same of all that an earlier process of this node has left behind.
+    /// Deletes the containers left by an earlier process of this node, except those in `stay`.
     async fn end_left(&self, stay: &BTreeSet<String>) {
         for entry in fs::read_dir(&self.state).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -227,14 +227,14 @@ impl Runtime {
     }
 }
 
-/// One line of the log.
+/// One line of the runtime's JSON log.
 #[derive(Deserialize)]
 struct Line {
     level: String,
     msg: String,
 }
 
-/// The last error, without the names of who handed it on.
+/// Returns the log's last error, without the runtime's wrapper prefixes.
 fn why_not(log: &str) -> Option<String> {
     let mut lines = log.lines().filter_map(|line| serde_json::from_str::<Line>(line).ok());
     let error = lines.rfind(|line| line.level == "error")?.msg;

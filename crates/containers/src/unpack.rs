@@ -1,9 +1,10 @@
-//! Unpacks the layers of an image into a folder.
+//! Unpacks image layers into a directory.
 //!
 //! **Invariants**
-//! - Nothing outside the folder is read or written, whatever names and links a layer has: the system
-//!   looks up each path as if the folder were the root.
-//! - A layer that is not what its digest says is an error. Who calls this throws the folder away then.
+//! - Nothing outside the directory is read or written, whatever paths and links a layer contains:
+//!   the kernel resolves each path with the directory as its root.
+//! - A layer that does not match its digest is an error, and the caller then discards the
+//!   directory.
 
 use ring::digest::{Context, SHA256};
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Uid};
@@ -20,36 +21,38 @@ use synod_disk::{Claim, Class};
 use synod_oci::{Descriptor, Digest};
 use tar::{Archive, Entry, EntryType};
 
-/// Files of one layer, and bytes of a whole image when it is unpacked.
+/// The limits on entries per layer and on unpacked bytes per image.
 const ENTRIES_MAX: usize = 1_000_000;
 pub const BYTES_MAX: u64 = 64 << 30;
 /// The longest file name or link target, in bytes: Linux's `PATH_MAX`.
 const PATH_MAX: usize = 4_096;
-/// The most bytes that describe one file: long names, extended attributes and the map of a sparse file.
+/// The maximum size of one entry's metadata: long names, extended attributes and the sparse map.
 const HEADERS_MAX: u64 = 1 << 20;
-/// The most bytes in all paths of one layer, which are kept in memory while it is unpacked.
+/// The maximum total length of a layer's paths, which stay in memory during unpacking.
 const PATHS_MAX: usize = 256 << 20;
-/// Bytes of an archive between two checks of the disk, and the space that they can take: a directory
-/// has 512 bytes in the archive, and a block of 4 KiB on the disk.
+/// Archive bytes between disk space checks. They can take eight times as much on disk, since a
+/// directory has 512 bytes in the archive and a 4 KiB block on disk.
 const STEP: usize = 512 << 10;
 const STEP_ON_DISK: u64 = 8 * STEP as u64;
-/// Bytes that are read at once.
+/// The read buffer size.
 const READ: usize = 256 << 10;
-/// What says that a file of a lower layer is gone begins so; this one says it of all that is in its folder.
+/// The whiteout prefix, which deletes a lower layer's file. The opaque whiteout below clears a
+/// whole directory.
 const GONE: &[u8] = b".wh.";
 const ALL_GONE: &[u8] = b".wh..wh..opq";
-/// Attributes that are kept: what a program may do, and what users have set.
+/// The extended attributes to preserve: file capabilities and user attributes.
 const ATTRIBUTES: [&str; 2] = ["security.capability", "user."];
 const IN_ARCHIVES: &str = "SCHILY.xattr.";
 
-/// How paths are looked up.
+/// Confines path resolution to the image's root.
 const INSIDE: ResolveFlags = ResolveFlags::IN_ROOT.union(ResolveFlags::NO_MAGICLINKS);
-/// The mode of folders that no layer names. This process may make its own for its user alone.
+/// The mode of implicit directories. It is set explicitly, because this process's umask may be
+/// stricter.
 const FOLDER: Mode = Mode::from_raw_mode(0o755);
-/// What is read of an image's list of users, bytes.
+/// The read limit for files such as the image's `passwd`, in bytes.
 const TEXT_MAX: u64 = 1 << 20;
 
-/// Counts and sums up what is read.
+/// A reader that counts and hashes its input.
 struct Summed<R> {
     source: R,
     sum: Context,
@@ -106,7 +109,7 @@ impl<R: Read> Read for Budgeted<'_, R> {
     }
 }
 
-/// Refuses content that is not what a manifest names.
+/// Verifies content against its digest.
 pub fn check(digest: &Digest, content: &[u8]) -> io::Result<()> {
     let mut sum = Context::new(&SHA256);
     sum.update(content);
@@ -125,13 +128,13 @@ fn invalid(why: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, why.into())
 }
 
-/// Unpacks a layer over those that are in the folder. `left`: bytes that the image may still take.
+/// Unpacks a layer on top of those in `root`. `left` is the image's remaining size budget in bytes.
 pub fn layer(root: &Path, from: &Descriptor, source: impl Read, left: &mut u64) -> io::Result<()> {
     let mut summed = Summed { source, sum: Context::new(&SHA256), size: 0 };
     let fd = fs::open(root, OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
     let mut layer = Layer { root: fd, added: BTreeSet::new(), added_bytes: 0, left };
     layer.unpack(Budgeted { archive: archive(&mut summed)?, dir: root, claim: None, left: 0 })?;
-    // An archive ends before its file does.
+    // Read the bytes after the end of the archive, so that the digest covers them.
     io::copy(&mut summed, &mut io::sink())?;
     if summed.size != from.size {
         return Err(invalid(format!(
@@ -142,10 +145,10 @@ pub fn layer(root: &Path, from: &Descriptor, source: impl Read, left: &mut u64) 
     compare(&from.digest, summed.sum)
 }
 
-/// The text of a small file of an image, as its programs would find it.
+/// Reads a small text file, resolving its path inside the image.
 pub fn read_inside(root: &Path, path: &str) -> io::Result<String> {
     let root = fs::open(root, OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
-    // A pipe must not make anybody wait.
+    // Do not block on a FIFO.
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = fs::openat2(root, path, flags, Mode::empty(), INSIDE)?;
     let mut text = Vec::new();
@@ -153,12 +156,12 @@ pub fn read_inside(root: &Path, path: &str) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
-/// What is in a layer's file: its first bytes say how it was compressed.
+/// Detects a layer's compression from its magic bytes, and returns a decompressing reader.
 fn archive<'a>(source: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut source = BufReader::with_capacity(READ, source);
     let head = source.fill_buf()?;
     let is_gzip = head.starts_with(&[0x1f, 0x8b]);
-    // A frame with content, or one to be skipped.
+    // A regular or skippable zstd frame.
     let is_zstd = head.starts_with(&[0x28, 0xb5, 0x2f, 0xfd])
         || head.get(1..4) == Some(&[0x2a, 0x4d, 0x18]) && head[0] & 0xf0 == 0x50;
     Ok(match (is_gzip, is_zstd) {
@@ -171,21 +174,21 @@ fn archive<'a>(source: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
 /// A layer that is being unpacked.
 struct Layer<'a> {
     root: OwnedFd,
-    /// What it has brought, with the folders around it.
+    /// The paths that this layer has added, with their ancestors.
     added: BTreeSet<PathBuf>,
-    /// The length of those paths together.
+    /// The total length of those paths.
     added_bytes: usize,
     left: &'a mut u64,
 }
 
-/// A name in an open folder.
+/// An entry name in an open directory.
 struct Place {
     folder: OwnedFd,
     name: OsString,
 }
 
 impl Place {
-    /// A way to it for functions that take paths; they do not follow it if it is a link.
+    /// Returns a path to the entry for path-based functions, which must not follow a final symlink.
     fn path(&self) -> PathBuf {
         Path::new("/proc/self/fd").join(self.folder.as_raw_fd().to_string()).join(&self.name)
     }
@@ -207,7 +210,7 @@ impl Place {
     }
 }
 
-/// A path of an archive, without what means nothing.
+/// Normalizes an archive path, and rejects `..`.
 fn plain(path: &Path) -> io::Result<PathBuf> {
     let mut plain = PathBuf::new();
     for part in path.components() {
@@ -244,7 +247,7 @@ impl Layer<'_> {
             }
             let kind = entry.header().entry_type();
             if matches!(kind, EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse) {
-                // Contents go to the disk, and count against the size of the image.
+                // Contents go to disk, and count against the image's size budget instead.
                 allowance.set(u64::MAX);
             }
             let done = self.take(&path, &mut entry);
@@ -254,14 +257,14 @@ impl Layer<'_> {
         Ok(())
     }
 
-    /// Opens a folder as the image's programs would find it.
+    /// Opens a directory, resolving its path inside the image.
     fn open(&self, path: &Path) -> io::Result<OwnedFd> {
         let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
         let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
         Ok(fs::openat2(&self.root, path, flags, Mode::empty(), INSIDE)?)
     }
 
-    /// The same; what is missing of it is made.
+    /// Opens a directory, creating it and its ancestors if needed.
     fn make(&self, path: &Path) -> io::Result<OwnedFd> {
         match self.open(path) {
             Err(e) if e.kind() == ErrorKind::NotFound => {}
@@ -286,7 +289,7 @@ impl Layer<'_> {
         let kind = entry.header().entry_type();
         let above = path.parent().unwrap_or(Path::new(""));
         let Some(name) = path.file_name() else {
-            // The image's own folder.
+            // The entry is the image's root directory.
             return self.keep(&self.open(path)?, entry);
         };
         if kind == EntryType::XGlobalHeader {
@@ -348,11 +351,11 @@ impl Layer<'_> {
         self.keep(&file, entry)
     }
 
-    /// Gives a file or a folder its owner, its mode and its attributes.
+    /// Applies an entry's owner, mode and extended attributes.
     fn keep(&self, file: &impl AsFd, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
         let (uid, gid) = owner(entry)?;
         fs::fchown(file, Some(uid), Some(gid))?;
-        // Another owner takes some modes away.
+        // Set the mode second, since `chown` clears the setuid and setgid bits.
         fs::fchmod(file, Mode::from_raw_mode(entry.header().mode()? & 0o7777))?;
         for attribute in entry.pax_extensions()?.into_iter().flatten() {
             let attribute = attribute?;
@@ -361,7 +364,7 @@ impl Layer<'_> {
             let Some(name) = name else { continue };
             let flags = fs::XattrFlags::empty();
             match fs::fsetxattr(file, name, attribute.value_bytes(), flags) {
-                // The file system has none.
+                // The file system may not support extended attributes.
                 Ok(()) | Err(Errno::NOTSUP) => {}
                 Err(e) => return Err(e.into()),
             }
@@ -369,7 +372,7 @@ impl Layer<'_> {
         Ok(())
     }
 
-    /// Removes what lower layers have of a name, or all that they have in a folder.
+    /// Applies a whiteout, which removes one entry or all lower-layer contents of a directory.
     fn forget(&mut self, above: &Path, name: &OsStr) -> io::Result<()> {
         let folder = match self.open(above) {
             Err(e) if e.kind() == ErrorKind::NotFound => return Ok(()),
@@ -378,7 +381,7 @@ impl Layer<'_> {
         if name.as_bytes() == ALL_GONE {
             return self.forget_all(above, folder);
         }
-        // Others with this beginning are notes of who made the layer.
+        // Other `.wh..wh.` names are metadata of the tool that built the layer.
         let gone = OsStr::from_bytes(&name.as_bytes()[GONE.len()..]);
         match gone.as_bytes() {
             b"" | b"." | b".." => Err(invalid("it names no file")),
@@ -387,7 +390,7 @@ impl Layer<'_> {
         }
     }
 
-    /// Removes what is there from lower layers, but not what came with this one.
+    /// Removes a directory's lower-layer contents, and keeps those of this layer.
     fn forget_all(&self, path: &Path, folder: OwnedFd) -> io::Result<()> {
         let mut names = Vec::new();
         for entry in fs::Dir::read_from(&folder)? {
@@ -419,7 +422,7 @@ fn own(place: &Place, entry: &Entry<'_, impl Read>) -> io::Result<()> {
     Ok(fs::chownat(&place.folder, &place.name, Some(uid), Some(gid), flags)?)
 }
 
-/// Pipes and devices.
+/// Creates a FIFO or a device node.
 fn special(place: &Place, entry: &Entry<'_, impl Read>) -> io::Result<()> {
     let header = entry.header();
     let kind = match header.entry_type() {
@@ -435,7 +438,7 @@ fn special(place: &Place, entry: &Entry<'_, impl Read>) -> io::Result<()> {
             own(place, entry)?;
             Ok(fs::chmodat(&place.folder, &place.name, mode, AtFlags::empty())?)
         }
-        // Programs find the usual devices in a /dev of their own.
+        // Device nodes can be skipped, since containers get their own `/dev`.
         Err(Errno::PERM) if kind != FileType::Fifo => Ok(()),
         Err(e) => Err(e.into()),
     }

@@ -3,13 +3,13 @@ use flate2::write::GzEncoder;
 use std::os::unix::fs::MetadataExt;
 use tar::{Builder, Header};
 
-/// A layer of these files: path, type, content or where a link leads.
+/// Builds a layer from entries of path, type, and content or link target.
 fn archive_of(files: &[(&str, EntryType, &str)]) -> Vec<u8> {
     let mut archive = Builder::new(Vec::new());
     for (path, kind, content) in files {
         let mut header = Header::new_gnu();
         let name = path.as_bytes();
-        // Set by hand: who makes bad layers does so, too.
+        // Write the name directly to bypass validation, as a malicious layer would.
         header.as_old_mut().name[..name.len()].copy_from_slice(name);
         header.set_entry_type(*kind);
         header.set_mode(0o750);
@@ -38,7 +38,7 @@ fn unpack(root: &Path, file: &[u8]) -> io::Result<()> {
     layer(root, &descriptor(file), file, &mut 1_000_000)
 }
 
-/// Who is not root can give files to nobody.
+/// Returns whether the test runs as root, which `chown` requires.
 fn is_root() -> bool {
     std::fs::metadata("/proc/self").is_ok_and(|about| about.uid() == 0)
 }
@@ -68,7 +68,7 @@ fn layers_lie_over_one_another() {
     assert_eq!((about.mode() & 0o7777, about.uid(), about.gid()), (0o750, 33, 34));
     assert_eq!(about.nlink(), 2);
     let next = archive_of(&[
-        // By way of a link of the layer below.
+        // Through a symlink from the lower layer.
         ("lib/c", Regular, "c"),
         ("usr/lib/.wh.b", Regular, ""),
         ("all/x/new", Regular, "new"),
@@ -102,7 +102,7 @@ fn nothing_outside_is_touched() {
         (archive_of(&[("a/../../outside/file", Regular, "x")]), true),
         (archive_of(&[("hard", Link, "../outside/file")]), true),
         (archive_of(&[("hard", Link, &format!("{to}/file"))]), true),
-        // These lead into the image, where the folder is another one, or is not there.
+        // These resolve inside the image, where the target is another directory or does not exist.
         (archive_of(&[("l", Symlink, &to), ("l/file", Regular, "x")]), true),
         (archive_of(&[("l", Symlink, "../outside"), ("l/.wh.file", Regular, "")]), false),
         (archive_of(&[("l", Symlink, "../outside"), ("l/.wh..wh..opq", Regular, "")]), false),
