@@ -1,28 +1,30 @@
-//! Names of servers that are none. Some clients of gRPC send the address that they were given as
-//! `:authority`, such as `http://10.0.0.1:2379` (etcdctl 3.4) or `ipv4:10.0.0.1:2379,10.0.0.2:2379`
-//! (Python). The HTTP/2 library resets their streams, and etcd takes them, so the name is mended before it
-//! reads it.
+//! Repairs invalid HTTP/2 `:authority` values. Some gRPC clients send their target string, such as
+//! `http://10.0.0.1:2379` (etcdctl 3.4) or `ipv4:10.0.0.1:2379,10.0.0.2:2379` (Python). etcd
+//! accepts these, but the HTTP/2 library resets the stream, so the value is rewritten before the
+//! library reads it.
 //!
-//! A connection repeats the name by its place in the table of HPACK (RFC 7541), so only the first request
-//! is looked at. **Invariant**: the name keeps its length, by which both sides know what the table holds.
+//! Later requests refer to the value by its HPACK table index (RFC 7541), so only the first request
+//! is inspected. **Invariant**: the value keeps its length, so that both sides agree on the table's
+//! contents.
 
 use http::uri::Authority;
 
 const FRAME_HEAD: usize = 9;
-/// A client may not send larger ones unless it is told so, which it is not.
+/// The default maximum frame size, which this server never raises.
 const FRAME_MAX: usize = 16 << 10;
 const HEADERS: u8 = 1;
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
-/// The place of `:authority` in HPACK's table.
+/// The index of `:authority` in HPACK's static table.
 const AUTHORITY: usize = 1;
 
-/// What a client says on HTTP/2 up to its first request.
+/// A buffer for a client's HTTP/2 frames up to its first request.
 #[derive(Default)]
 pub(crate) struct Beginning(Vec<u8>);
 
 impl Beginning {
-    /// Passes on what is whole; `true`: the request has come, and the rest passes as it is.
+    /// Appends complete frames to `out`. Returns `true` once the first request has passed, after
+    /// which no filtering is needed.
     pub fn feed(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> bool {
         self.0.extend_from_slice(bytes);
         let mut rest = &self.0[..];
@@ -54,13 +56,14 @@ impl Beginning {
         ended
     }
 
-    /// What came and is not whole.
+    /// Returns the buffered incomplete frame.
     pub fn rest(self) -> Vec<u8> {
         self.0
     }
 }
 
-/// The frame with another name; `None`: it is fine, or nobody can read it.
+/// Returns the frame with a repaired authority, or `None` if the authority is valid or cannot be
+/// parsed.
 fn mended(frame: &[u8]) -> Option<Vec<u8>> {
     let flags = frame[4];
     let mut at = FRAME_HEAD;
@@ -81,7 +84,7 @@ fn mended(frame: &[u8]) -> Option<Vec<u8>> {
     Some([&length[1..], &frame[3..FRAME_HEAD], &whole].concat())
 }
 
-/// Where the value of `:authority` begins and ends in a list of fields.
+/// Returns the byte range of the `:authority` value in a header block.
 fn authority(block: &[u8], mut at: usize) -> Option<(usize, usize)> {
     let string = |at: usize| {
         let (length, text) = number(block, at, 7)?;
@@ -89,7 +92,7 @@ fn authority(block: &[u8], mut at: usize) -> Option<(usize, usize)> {
     };
     while at < block.len() {
         let bits = match block[at] {
-            // A field from the table, or another size of that.
+            // Skip an indexed field or a table size update.
             0x80.. => {
                 at = number(block, at, 7)?.1;
                 continue;
@@ -113,7 +116,7 @@ fn authority(block: &[u8], mut at: usize) -> Option<(usize, usize)> {
     None
 }
 
-/// A number whose first byte has so many bits of it, and where it ends.
+/// Decodes an HPACK integer with a `bits`-bit prefix, and returns it with its end offset.
 fn number(block: &[u8], mut at: usize, bits: u32) -> Option<(usize, usize)> {
     let most = (1_usize << bits) - 1;
     let mut number = usize::from(*block.get(at)?) & most;
@@ -132,7 +135,7 @@ fn number(block: &[u8], mut at: usize, bits: u32) -> Option<(usize, usize)> {
     None
 }
 
-/// The length of a text that is not packed.
+/// Encodes the length of a string literal without Huffman coding.
 fn put_number(out: &mut Vec<u8>, number: usize) {
     if number < 0x7f {
         return out.push(number as u8);
@@ -146,8 +149,8 @@ fn put_number(out: &mut Vec<u8>, number: usize) {
     out.push(rest as u8);
 }
 
-/// HPACK's code for what stands in addresses: length in bits, the first code, and the characters in the
-/// order of their codes.
+/// The part of HPACK's Huffman table that addresses use: the code length in bits, the first code,
+/// and the characters in code order.
 const CODE: [(u32, u32, &[u8]); 5] = [
     (5, 0, b"012aceiost"),
     (6, 0x14, b" %-./3456789=A_bdfghlmnpru"),
@@ -156,7 +159,7 @@ const CODE: [(u32, u32, &[u8]); 5] = [
     (13, 0x1ff8, b"\0$@[]~"),
 ];
 
-/// Unpacks a text; `None`: it has something else in it.
+/// Decodes a Huffman-coded string, or returns `None` if it has other characters.
 fn plain(packed: &[u8]) -> Option<Vec<u8>> {
     let (mut out, mut code, mut length) = (Vec::new(), 0, 0);
     for bit in packed.iter().flat_map(|byte| (0..8).rev().map(move |n| u32::from(byte >> n & 1))) {
@@ -172,11 +175,11 @@ fn plain(packed: &[u8]) -> Option<Vec<u8>> {
             (code, length) = (0, 0);
         }
     }
-    // The last byte is filled with ones.
+    // The last byte is padded with ones.
     (length < 8 && code == (1 << length) - 1).then_some(out)
 }
 
-/// A name of the same length that is one: a port stays.
+/// Returns a valid authority of the same length, preserving the port.
 fn valid(name: &[u8]) -> Vec<u8> {
     let port = name.iter().rposition(|b| *b == b':');
     let port = port.filter(|at| name[at + 1..].iter().all(u8::is_ascii_digit));

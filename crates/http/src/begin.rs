@@ -1,4 +1,4 @@
-//! How a connection begins tells what is spoken on it.
+//! Detects the HTTP version from a connection's first bytes.
 
 use crate::authority::Beginning;
 use std::io;
@@ -6,22 +6,23 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
-/// How HTTP/2 begins (RFC 9113, section 3.4), and no method of HTTP/1.1.
+/// The HTTP/2 connection preface (RFC 9113, section 3.4), which matches no HTTP/1.1 method.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// So much is read at a time until the first request has come.
+/// The read size until the first request has arrived.
 const PIECE: usize = 1 << 10;
 
-/// A connection whose first bytes were read already. They come again.
+/// A connection that replays the bytes consumed by protocol detection.
 pub(crate) struct Begun<S> {
     first: Vec<u8>,
     given: usize,
-    /// Of HTTP/2, until the first request has come.
+    /// The `:authority` filter, until the first HTTP/2 request has arrived.
     beginning: Option<Beginning>,
     stream: S,
 }
 
-/// Reads until it is clear whether that is HTTP/2. `None`: the client went before.
+/// Reads until it is known whether the client speaks HTTP/2. Returns `None` if the client
+/// disconnects first.
 pub(crate) async fn begin<S: AsyncRead + Unpin>(
     mut stream: S,
 ) -> io::Result<Option<(Begun<S>, bool)>> {

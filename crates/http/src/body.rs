@@ -1,4 +1,4 @@
-//! Bodies of answers, and collecting those of requests.
+//! Response bodies, and bounded reading of request bodies.
 
 use bytes::{Bytes, BytesMut};
 use http::header::CONTENT_TYPE;
@@ -16,31 +16,31 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use crate::listen::PIECE_WITHIN;
 
-/// Bytes a second that a body has to bring in the long run: a client that sends one now and then holds
-/// memory, and never ends.
+/// The minimum average rate of a request body, in bytes per second. A trickling client would hold
+/// memory indefinitely.
 const LEAST_RATE: u64 = 1_000;
-/// What is read of a request that is refused for its size, and for how long.
+/// The limits for draining a rejected request's body.
 const PASSED_OVER_MAX: usize = 64 << 20;
 const PASSED_OVER_FOR: Duration = Duration::from_secs(5);
 
-/// Whatever a stream may end with.
+/// The error type of a body stream.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The body of an answer.
+/// A response body.
 pub enum Body {
-    /// One piece, and what follows it: most calls' answers, without an allocation of their own.
+    /// One chunk and optional trailers. This covers most responses without boxing.
     Whole(Option<Bytes>, Option<HeaderMap>),
-    /// Pieces as they come.
+    /// A streamed body.
     Stream(UnsyncBoxBody<Bytes, BoxError>),
 }
 
 impl Body {
-    /// Nothing.
+    /// Returns an empty body.
     pub fn empty() -> Body {
         Body::Whole(None, None)
     }
 
-    /// What another body gives.
+    /// Wraps another body as a stream.
     pub fn stream<B>(body: B) -> Body
     where
         B: http_body::Body<Data = Bytes> + Send + 'static,
@@ -50,7 +50,7 @@ impl Body {
     }
 }
 
-/// An answer of this type.
+/// Builds a response with the content type `kind`.
 pub fn respond(status: StatusCode, kind: &'static str, body: impl Into<Body>) -> Response<Body> {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
@@ -99,14 +99,14 @@ impl http_body::Body for Body {
     }
 }
 
-/// Why the body of a request was not read to its end.
+/// An error from reading a request body.
 #[derive(Debug)]
 pub enum Unread {
-    /// It has more than so many bytes.
+    /// The body exceeds this many bytes.
     TooLarge(usize),
-    /// Nothing came for [`PIECE_WITHIN`], or too little for longer.
+    /// The body stalled for [`PIECE_WITHIN`], or fell below the minimum rate.
     Silent,
-    /// The connection ended, or what came was no HTTP.
+    /// The connection closed, or the data was not valid HTTP.
     Broken(hyper::Error),
 }
 
@@ -137,7 +137,7 @@ impl From<Unread> for Response<Body> {
     }
 }
 
-/// How much of a body has come, and since when: one that keeps its connection waiting is given up.
+/// A tracker of a body's progress that times out stalled or slow clients.
 pub struct Arrival {
     begun: Instant,
     bytes: u64,
@@ -150,18 +150,18 @@ impl Default for Arrival {
 }
 
 impl Arrival {
-    /// How long the next piece may take.
+    /// Returns the timeout for the next frame.
     fn left(&self) -> Duration {
         let until = PIECE_WITHIN + Duration::from_secs(self.bytes / LEAST_RATE);
         until.saturating_sub(self.begun.elapsed()).min(PIECE_WITHIN)
     }
 
-    /// The next piece.
+    /// Returns the body's next frame, subject to the timeout.
     pub async fn next<B>(&mut self, body: &mut B) -> Result<Option<Frame<Bytes>>, Unread>
     where
         B: http_body::Body<Data = Bytes, Error = hyper::Error> + Unpin,
     {
-        // Mostly it is there: then there is nothing to wait for.
+        // The frame is usually ready, so create the timer lazily.
         let mut late: Option<Pin<Box<Sleep>>> = None;
         let frame = poll_fn(|cx| match Pin::new(&mut *body).poll_frame(cx) {
             Poll::Ready(frame) => Poll::Ready(Ok(frame)),
@@ -176,7 +176,7 @@ impl Arrival {
     }
 }
 
-/// The whole body of a request, if it has at most so many bytes and keeps coming.
+/// Reads a whole request body, subject to a limit of `most` bytes and to timeouts.
 pub async fn whole(mut body: Incoming, most: usize) -> Result<Bytes, Unread> {
     if body.size_hint().lower() > most as u64 {
         pass_over(body).await;
@@ -191,7 +191,7 @@ pub async fn whole(mut body: Incoming, most: usize) -> Result<Bytes, Unread> {
             pass_over(body).await;
             return Err(Unread::TooLarge(most));
         }
-        // What came in one piece is not copied.
+        // Avoid copying a body that arrives in one chunk.
         if first.is_empty() && all.is_empty() {
             first = data;
         } else {
@@ -202,8 +202,7 @@ pub async fn whole(mut body: Incoming, most: usize) -> Result<Bytes, Unread> {
     Ok(if all.is_empty() { first } else { all.freeze() })
 }
 
-/// Reads on for a while without keeping it: most clients look for the answer only when they
-/// have sent all.
+/// Drains a body within limits, since most clients read the response only after sending everything.
 pub(crate) async fn pass_over(mut body: Incoming) {
     let mut left = PASSED_OVER_MAX;
     let reading = async {

@@ -1,5 +1,4 @@
-//! Which pages in browsers may ask over HTTP: the rules for requests across origins of the
-//! Fetch standard, answered as etcd answers them.
+//! CORS as in the Fetch standard, with the same responses as etcd.
 
 use http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, HOST,
@@ -8,7 +7,7 @@ use http::header::{
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// Who may read the answer to a request with these headers; `None`: nobody but its own origin.
+/// Returns the `Access-Control-Allow-Origin` value, or `None` if the origin is not allowed.
 pub(crate) fn allowed(origins: &[String], headers: &HeaderMap) -> Option<HeaderValue> {
     if origins.iter().any(|origin| origin == "*") {
         return Some(HeaderValue::from_static("*"));
@@ -17,15 +16,16 @@ pub(crate) fn allowed(origins: &[String], headers: &HeaderMap) -> Option<HeaderV
     origins.iter().any(|known| known.as_bytes() == origin.as_bytes()).then(|| origin.clone())
 }
 
-/// Whether a page of another origin, which none of the settings allows, has a browser ask this. It could
-/// not read the answer, but what it asks for would be done (as `CrossOriginProtection` of Go's
-/// net/http has it).
+/// Returns whether a browser sent this request from a foreign origin that is not allowed. The page
+/// could not read the response, but the request would still take effect (CSRF). Follows
+/// `CrossOriginProtection` in Go's net/http.
 pub(crate) fn is_foreign(origins: &[String], headers: &HeaderMap) -> bool {
     let text = |name: &HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
     let foreign = match text(&SEC_FETCH_SITE) {
         Some("same-origin" | "none") => false,
         Some(_) => true,
-        // Browsers say so to servers that they trust only. Programs have no origin.
+        // Browsers send `Sec-Fetch-Site` only to trustworthy origins. Non-browser clients send no
+        // `Origin`.
         None => headers.get(ORIGIN).is_some_and(|origin| {
             let host = origin.to_str().ok().and_then(|o| o.split_once("://")).map(|(_, host)| host);
             host.is_none() || host != text(&HOST)
@@ -34,7 +34,7 @@ pub(crate) fn is_foreign(origins: &[String], headers: &HeaderMap) -> bool {
     foreign && allowed(origins, headers).is_none()
 }
 
-/// Says so in an answer's headers.
+/// Sets the CORS response headers.
 pub(crate) fn tell(headers: &mut HeaderMap, origin: HeaderValue) {
     let methods = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
     headers.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);

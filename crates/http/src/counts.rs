@@ -1,4 +1,4 @@
-//! What is counted of all connections, whatever runs on them.
+//! Protocol-independent connection metrics and limits.
 
 use crate::demand::Demand;
 use std::collections::{BTreeMap, HashMap};
@@ -14,34 +14,34 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tokio::time::{Sleep, sleep};
 
-/// A client that takes nothing of its answer for so long is cut off.
+/// The write timeout: a client that reads nothing for this long is disconnected.
 pub const TAKEN_WITHIN: Duration = Duration::from_secs(120);
 
-/// Requests to one API.
+/// Request totals for one API.
 #[derive(Clone, Copy, Default)]
 pub struct Calls {
-    /// So many.
+    /// The number of requests.
     pub requests: u64,
-    /// How long they took until their answers began, microseconds.
+    /// The total time to the response headers, in microseconds.
     pub us: u64,
 }
 
-/// What a client can do wrong again and again.
+/// A kind of client error that tends to repeat.
 #[derive(Clone, Copy)]
 pub enum Mistake {
-    /// It shows credentials that are not valid.
+    /// Presenting invalid credentials.
     Credentials,
-    /// It watches from a revision that was compacted.
+    /// Watching from a compacted revision.
     Compacted,
-    /// It reads many bytes at once, without a limit.
+    /// Reading a large range without a limit.
     LargeRead,
 }
 
-/// In the extensions of a response: the request's credentials are not valid.
+/// A response extension that marks the request's credentials as invalid.
 #[derive(Clone, Copy)]
 pub struct BadCredentials;
 
-/// Connections and their bytes.
+/// Connection, traffic and request counters.
 #[derive(Default)]
 pub struct Counts {
     received: AtomicU64,
@@ -49,27 +49,27 @@ pub struct Counts {
     open: AtomicU64,
     most: AtomicU64,
     refused: AtomicU64,
-    /// How many each address has, and may have.
+    /// Open connections per client address.
     by_address: Mutex<HashMap<IpAddr, u64>>,
     most_of_one: AtomicU64,
     refused_to_one: AtomicU64,
     tls: OnceLock<Arc<Tls>>,
     demand: Arc<Demand>,
     vain: Demand,
-    /// By [`Mistake`].
+    /// Indexed by [`Mistake`].
     mistakes: Arc<[Demand; 3]>,
     /// By API and status.
     calls: Arc<Mutex<BTreeMap<(String, u16), Calls>>>,
-    /// Clients are asked to go elsewhere.
+    /// Whether the node is draining its clients.
     leaving: watch::Sender<bool>,
 }
 
-/// Until something has come to pass.
+/// A future that resolves when an event occurs.
 pub type Until = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 impl Counts {
-    /// Until these clients are asked to go elsewhere, since the node stops. Streams without an end of
-    /// their own end then.
+    /// Resolves when the node starts draining clients for shutdown. Open-ended streams should end
+    /// then.
     pub fn left(&self) -> Until {
         let mut leaving = self.leaving.subscribe();
         Box::pin(async move {
@@ -84,53 +84,54 @@ impl Counts {
         self.leaving.send_replace(true);
     }
 
-    /// Bytes that came.
+    /// Returns the number of bytes received.
     pub fn received(&self) -> u64 {
         self.received.load(Ordering::Relaxed)
     }
 
-    /// Bytes that went.
+    /// Returns the number of bytes sent.
     pub fn sent(&self) -> u64 {
         self.sent.load(Ordering::Relaxed)
     }
 
-    /// Connections that are open.
+    /// Returns the number of open connections.
     pub fn open(&self) -> u64 {
         self.open.load(Ordering::Relaxed)
     }
 
-    /// How many may be.
+    /// Returns the connection limit.
     pub fn most(&self) -> u64 {
         self.most.load(Ordering::Relaxed)
     }
 
-    /// Connections that were closed at once, since there were too many.
+    /// Returns the number of connections rejected by a limit.
     pub fn refused(&self) -> u64 {
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// How many one address may have.
+    /// Returns the per-address connection limit.
     pub fn most_of_one(&self) -> u64 {
         self.most_of_one.load(Ordering::Relaxed)
     }
 
-    /// Those among the refused whose address had as many as one may have.
+    /// Returns the number of connections rejected by the per-address limit.
     pub fn refused_to_one(&self) -> u64 {
         self.refused_to_one.load(Ordering::Relaxed)
     }
 
-    /// What is shown to clients, if any of their addresses speaks TLS.
+    /// Returns the client-facing TLS configuration, if any listener uses TLS.
     pub fn tls(&self) -> Option<&Arc<Tls>> {
         self.tls.get()
     }
 
-    /// Those of another front of the same node: what is asked there is counted here, too.
+    /// Creates counters for another router of the same node, sharing the request statistics of
+    /// `other`.
     pub fn beside(other: &Counts) -> Counts {
         let (demand, calls) = (other.demand.clone(), other.calls.clone());
         Counts { demand, calls, mistakes: other.mistakes.clone(), ..Counts::default() }
     }
 
-    /// Requests by API and status.
+    /// Returns the request totals by API and status.
     pub fn calls(&self) -> BTreeMap<(String, u16), Calls> {
         self.calls.lock().unwrap_or_else(|e| e.into_inner()).clone()
     }
@@ -143,29 +144,29 @@ impl Counts {
         known.us += us;
     }
 
-    /// Who asks for how much.
+    /// Returns the recent load by client.
     pub fn demand(&self) -> &Arc<Demand> {
         &self.demand
     }
 
-    /// The same of requests that were answered and did not get what they were for: a renewal that came too
-    /// late, a write whose condition did not hold.
+    /// Returns the recent load of requests that completed without effect, such as a late renewal or
+    /// a write whose condition failed.
     pub fn vain(&self) -> &Demand {
         &self.vain
     }
 
-    /// The same of requests with this mistake.
+    /// Returns the recent load of requests with this client error.
     pub fn mistakes(&self, which: Mistake) -> &Demand {
         &self.mistakes[which as usize]
     }
 
-    /// The address with most connections, and how many it has.
+    /// Returns the address with the most connections, and their number.
     pub fn greediest(&self) -> Option<(IpAddr, u64)> {
         self.addresses().iter().map(|(from, count)| (*from, *count)).max_by_key(|one| one.1)
     }
 
     pub(crate) fn shows(&self, tls: &Arc<Tls>) {
-        // All addresses of a front show the same.
+        // All listeners of a router use the same certificate.
         let _ = self.tls.set(tls.clone());
     }
 
@@ -178,9 +179,10 @@ impl Counts {
         self.by_address.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// One more connection from there, unless there are too many.
+    /// Admits a connection from this address, unless a limit is reached.
     pub fn enter(self: &Arc<Self>, from: IpAddr) -> Option<Open> {
-        // Only one thread at a time finds the last place free: it is given back otherwise.
+        // Increment first, so that only one thread gets the last slot. Dropping `place` undoes the
+        // increment.
         let place = Open(self.clone(), from);
         let all = self.open.fetch_add(1, Ordering::Relaxed);
         let own = {
@@ -200,7 +202,7 @@ impl Counts {
     }
 }
 
-/// A connection's place among those that are open, and among those of its address.
+/// A guard that counts a connection against the total and per-address limits.
 pub struct Open(Arc<Counts>, IpAddr);
 
 impl Drop for Open {
@@ -216,16 +218,16 @@ impl Drop for Open {
     }
 }
 
-/// A connection whose bytes are counted.
+/// A connection with byte counting and a write timeout.
 pub(crate) struct Metered<S> {
     pub stream: S,
     pub open: Open,
-    /// How long the client has left to take something, if it does not.
+    /// The write timeout, which runs while the client is not reading.
     pub stuck: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S> Metered<S> {
-    /// Gives up a client that takes nothing.
+    /// Fails a write that has been blocked for too long.
     fn in_time<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -281,7 +283,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Metered<S> {
         self.stream.is_write_vectored()
     }
 
-    // Encrypted, the end of an answer is taken at once and waits here.
+    // With TLS, the end of a response is buffered and can block here instead.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.stream).poll_flush(cx);
         self.in_time(cx, polled)

@@ -1,8 +1,7 @@
-//! Who asks for how much, and for what, in the last seconds: for whoever looks for the cause of a
-//! load.
+//! Recent request load by client and request kind, for diagnosing the source of load.
 //!
-//! Most requests are quick. One of these in [`RARER`] is noted, and counts for all of them: the others
-//! cost an addition.
+//! Most requests are fast. One in [`RARER`] of these is sampled and weighted accordingly, and the
+//! others cost one atomic addition.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -10,32 +9,34 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Requests are summed up for so long; two such times are told of.
+/// The length of a window. Reports cover the current and the previous window.
 const SPAN: Duration = Duration::from_secs(5);
-/// Kinds of requests that are told apart in that time. Whoever asks for much is among the first.
+/// The maximum number of kinds tracked per window. Heavy clients appear early enough to be
+/// included.
 const KINDS_MAX: usize = 256;
-/// A quick request, and how many of them one stands for. It is prime: clients repeat themselves.
+/// Requests faster than this are sampled at one in `RARER`, which is prime because clients are
+/// periodic.
 const QUICK_US: u64 = 1_000;
 const RARER: u64 = 13;
-/// Most that is kept of a key or path, bytes.
+/// The maximum stored length of a key or path, in bytes.
 const KEYS_BYTES: usize = 64;
 
-/// Requests of one client for one kind of thing.
+/// The load from one client for one kind of request.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Asked {
-    /// Its address, with the user's name before it if that is known.
+    /// The client's address, prefixed with the user name if known.
     pub client: String,
-    /// What it calls.
+    /// The method or path.
     pub call: String,
-    /// What the keys begin with.
+    /// The key prefix.
     pub keys: String,
-    /// Requests a second.
+    /// Requests per second.
     pub rate: f64,
-    /// How many of them are open at a time, in the mean.
+    /// The mean number of requests in flight.
     pub open: f64,
 }
 
-/// What requests have in common that are counted together.
+/// The key by which requests are aggregated.
 #[derive(PartialEq, Eq, Hash)]
 pub struct Kind {
     from: IpAddr,
@@ -45,7 +46,7 @@ pub struct Kind {
 }
 
 impl Kind {
-    /// That of a request by this client and user for this key; for a page, its path is the call.
+    /// Creates the aggregation key of a request. For plain HTTP, `call` is the path.
     pub fn new(from: IpAddr, user: Option<Arc<str>>, call: &str, key: &[u8]) -> Kind {
         let (call, keys) = (parts(call.as_bytes(), 3), common(key).to_vec());
         Kind { from, user, call: String::from_utf8_lossy(call).into_owned(), keys }
@@ -77,25 +78,26 @@ impl Default for Span {
     }
 }
 
-/// See the file's header.
+/// A sliding-window tracker of request load.
 #[derive(Default)]
 pub struct Demand {
     quick: AtomicU64,
-    /// The present one, and the one before.
+    /// The current and the previous window.
     spans: Mutex<(Span, Option<Span>)>,
-    /// Clients that do not read what they are sent, with the number of their streams.
+    /// The number of stalled streams per client that is not reading.
     deaf: Mutex<HashMap<IpAddr, u64>>,
 }
 
-/// The first parts of a path, so many with the slashes behind them; all of it if it has no more.
+/// Returns the first `count` segments of a path with their trailing slashes, or the whole path if
+/// it is shorter.
 fn parts(path: &[u8], count: usize) -> &[u8] {
     let slashes = path.iter().enumerate().skip(1).filter(|(_, byte)| **byte == b'/');
     let end = slashes.map(|(at, _)| at + 1).nth(count - 1).unwrap_or(path.len());
     &path[..end.min(KEYS_BYTES)]
 }
 
-/// What keys have in common that belong together: their folder, of two parts at most, or what stands
-/// before their number.
+/// Returns a key's grouping prefix: its directory up to two levels deep, or the key without a
+/// numeric suffix.
 fn common(key: &[u8]) -> &[u8] {
     let two = parts(key, 2);
     match two.iter().rposition(|byte| *byte == b'/') {
@@ -115,7 +117,7 @@ impl Demand {
         spans
     }
 
-    /// A request was answered after so many microseconds.
+    /// Records a request that took `us` microseconds. Fast requests are sampled.
     pub fn note(&self, us: u64, kind: impl FnOnce() -> Option<Kind>) {
         let stands_for = match us {
             QUICK_US.. => 1,
@@ -127,7 +129,7 @@ impl Demand {
         }
     }
 
-    /// The same for requests that are rare, so that each is counted.
+    /// Records a rare request without sampling.
     pub fn note_each(&self, us: u64, kind: Kind) {
         self.add(kind, Sum { requests: 1, us });
     }
@@ -143,8 +145,8 @@ impl Demand {
         }
     }
 
-    /// The kinds that were asked for most in the last seconds, and the rates of all requests: so many
-    /// a second, and open at a time.
+    /// Returns the `count` heaviest recent kinds, the total requests per second, and the mean total
+    /// in flight.
     pub fn most(&self, count: usize) -> (Vec<Asked>, f64, f64) {
         let spans = self.spans();
         let (mut sums, mut all) = (HashMap::new(), Sum::default());
@@ -167,7 +169,7 @@ impl Demand {
             Asked { client, call: kind.call.clone(), keys, rate, open }
         };
         let mut found: Vec<Asked> = sums.into_iter().map(asked).collect();
-        // By their part of both.
+        // Rank by share of request rate plus share of concurrency.
         let part = |of: f64, all: f64| if all > 0.0 { of / all } else { 0.0 };
         let (rate, open) = rates(all);
         let weight = |asked: &Asked| part(asked.rate, rate) + part(asked.open, open);
@@ -176,7 +178,7 @@ impl Demand {
         (found, rate, open)
     }
 
-    /// A stream whose client does not read it, until this is dropped.
+    /// Counts a stream as stalled by its client until the guard is dropped.
     pub fn is_deaf(self: &Arc<Self>, from: IpAddr) -> Deaf {
         *self.deaf().entry(from).or_default() += 1;
         Deaf(self.clone(), from)
@@ -186,13 +188,13 @@ impl Demand {
         self.deaf.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Clients that do not read what they are sent, with the number of their streams.
+    /// Returns the clients that are not reading, each with its number of stalled streams.
     pub fn all_deaf(&self) -> Vec<(IpAddr, u64)> {
         self.deaf().iter().map(|(from, streams)| (*from, *streams)).collect()
     }
 }
 
-/// See [`Demand::is_deaf`].
+/// The guard returned by [`Demand::is_deaf`].
 pub struct Deaf(Arc<Demand>, IpAddr);
 
 impl Drop for Deaf {

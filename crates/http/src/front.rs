@@ -1,4 +1,4 @@
-//! Who answers which path.
+//! The router that dispatches requests to APIs by path.
 
 use crate::body::{Body, pass_over};
 use crate::cors;
@@ -15,39 +15,39 @@ use std::time::{Instant, SystemTime};
 use synod_coord::{Certificate, Kind, Need, Who};
 use synod_metrics::{Page, Source};
 
-/// A page that takes so long until its answer begins is logged, microseconds.
+/// The threshold for logging a non-gRPC request as slow, in microseconds to the response headers.
 const SLOW_US: u64 = 1_000_000;
 
-/// Whether an API answers this path. `/a` and `/a/b` are below `/a`, and `/ab` is not.
+/// Returns whether a path is under a prefix. `/a` and `/a/b` are under `/a`, but `/ab` is not.
 fn is_below(path: &str, prefix: &str) -> bool {
     let rest = path.strip_prefix(prefix);
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/') || prefix.ends_with('/'))
 }
 
-/// What is asked, its body still coming.
+/// A request with a streaming body.
 pub type Request = http::Request<Incoming>;
-/// What will answer it.
+/// A boxed response future.
 pub type Answer = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 
-/// Who asks.
+/// The client of a request.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// Where the connection comes from.
+    /// The connection's remote address.
     pub address: SocketAddr,
-    /// The certificate that it showed.
+    /// The client certificate, if any.
     pub certificate: Option<Arc<Certificate>>,
-    /// Nobody else can read what it says: it came by TLS.
+    /// Whether the connection uses TLS.
     pub encrypted: bool,
-    /// On whose behalf it asks, as the guard found.
+    /// The identity that the guard authenticated.
     pub who: Who,
 }
 
-/// Why no API sees a request: for callers a kind, for people the words.
+/// A guard's rejection of a request: an error kind and a message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Refusal(pub Kind, pub String);
 
 impl Refusal {
-    /// What a page says of it.
+    /// Returns the rejection as a plain HTTP response.
     pub fn page(&self) -> Response<Body> {
         let status = match self.0 {
             Kind::PermissionDenied => StatusCode::FORBIDDEN,
@@ -63,31 +63,31 @@ impl Refusal {
     }
 }
 
-/// A short answer for people.
+/// Builds a plain text response.
 fn page(status: StatusCode, text: &str) -> Response<Body> {
     let mut response = Response::new(Body::from(text.to_owned()));
     *response.status_mut() = status;
     response
 }
 
-/// Whether a request may go on to an API.
+/// A guard's decision on a request.
 pub enum Admission {
-    /// It may.
+    /// The request is admitted.
     Yes,
-    /// It may not.
+    /// The request is rejected.
     No(Refusal),
-    /// That takes a while; then it says who asks.
+    /// The decision is asynchronous, and yields the caller's identity.
     Later(Pin<Box<dyn Future<Output = Result<Who, Refusal>> + Send>>),
 }
 
-/// Whether a request is spoken by gRPC.
+/// Returns whether a request is gRPC.
 pub fn is_grpc(headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// A request of HTTP/1.1 has one `Host` (RFC 9112, section 3.2): what stands before this server could go by
-/// another than it does.
+/// Requires exactly one `Host` in HTTP/1.1 (RFC 9112, section 3.2). Otherwise a proxy and this
+/// server could pick different hosts.
 fn check_host(request: &Request) -> Result<(), &'static str> {
     if request.version() > Version::HTTP_11 {
         return Ok(());
@@ -99,23 +99,25 @@ fn check_host(request: &Request) -> Result<(), &'static str> {
     }
 }
 
-/// Whether a request only reads.
+/// Returns whether the method is `GET` or `HEAD`.
 pub fn only_reads(method: &Method) -> bool {
     matches!(*method, Method::GET | Method::HEAD)
 }
 
-/// What a page about a node needs: who may see how it is reads it, and `root` alone has it do something.
+/// Returns the permission that a node status endpoint requires: `SEE_NODE` to read, and `root` for
+/// anything else.
 pub fn about_node(request: &Request) -> Need {
     if only_reads(request.method()) { Need::SEE_NODE } else { Need::Root }
 }
 
-/// What an address serves.
+/// The paths that a listener serves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Serves {
-    /// All APIs, to those whom the guard admits.
+    /// All APIs, subject to the guard.
     #[default]
     All,
-    /// These paths alone, to everybody. One that ends with `/` stands for all below it.
+    /// Only these paths, without authentication. A path that ends in `/` includes everything under
+    /// it.
     Only(&'static [&'static str]),
 }
 
@@ -130,13 +132,14 @@ impl Serves {
     }
 }
 
-/// What every request passes before an API sees it.
+/// The authentication and authorization check that runs before an API sees a request.
 pub trait Guard: Send + Sync + 'static {
-    /// Finds out who asks (and notes it in `caller`), and whether he may ask for what needs this.
+    /// Authenticates the request, records the identity in `caller`, and checks the permission
+    /// `need`.
     fn admit(&self, request: &Request, need: Need, caller: &mut Caller) -> Admission;
 }
 
-/// No users: everybody may ask for everything.
+/// A guard that admits every request.
 pub struct Open;
 
 impl Guard for Open {
@@ -145,12 +148,12 @@ impl Guard for Open {
     }
 }
 
-/// What answers the requests below a path. Functions are.
+/// A handler for the requests under a path. Async functions implement this trait.
 pub trait Api: Send + Sync + 'static {
-    /// Answers one request.
+    /// Handles one request.
     fn answer(&self, request: Request, caller: Caller) -> Answer;
 
-    /// Says in its clients' terms why it does not see a request.
+    /// Renders a guard's rejection in this API's error format.
     fn refuse(&self, _request: &Request, why: &Refusal) -> Response<Body> {
         why.page()
     }
@@ -172,59 +175,59 @@ struct Route {
     api: Arc<dyn Api>,
 }
 
-/// All APIs of a node, by path.
+/// The router for a node's APIs.
 pub struct Front {
     guard: Box<dyn Guard>,
-    /// The longest prefix first.
+    /// Sorted by longest prefix first.
     routes: Vec<Route>,
     cors: Vec<String>,
-    /// What stands before an API's path where its calls are counted.
+    /// The prefix of API names in request metrics.
     name: &'static str,
     passes_preflights: bool,
     sources: Sources,
     pub(crate) counts: Arc<Counts>,
 }
 
-/// What the APIs of a front show of themselves on the page of metrics.
+/// The metrics sources that a router's APIs have registered.
 pub type Sources = Arc<RwLock<Vec<Source>>>;
 
 impl Front {
-    /// No API yet, and none will be reached past `guard`. Pages of these origins may let a
-    /// browser ask (`*`: all); connections are counted in `counts`.
+    /// Creates an empty router that is protected by `guard`. `cors` lists the allowed origins (`*`
+    /// for all), and `counts` receives the connection metrics.
     pub fn new(guard: impl Guard, cors: Vec<String>, counts: Arc<Counts>) -> Front {
         let (guard, routes, sources) = (Box::new(guard), Vec::new(), Sources::default());
         Front { guard, routes, cors, name: "", passes_preflights: false, sources, counts }
     }
 
-    /// Its calls are counted beside those of another front, under this name.
+    /// Sets the name that distinguishes this router's request metrics from another's.
     pub fn called(&mut self, name: &'static str) {
         self.name = name;
     }
 
-    /// The APIs say themselves which pages may let a browser ask: they get its `OPTIONS` requests,
-    /// which the front answers otherwise. Their answers go as they are.
+    /// Leaves CORS to the APIs: they receive `OPTIONS` requests, which the router otherwise
+    /// handles, and their responses are not compressed.
     pub fn pass_preflights(&mut self) {
         self.passes_preflights = true;
     }
 
-    /// From now on `api` answers what is asked below this path, unless another has a longer
-    /// part of it. `needs` tells what a request needs of whoever sends it.
+    /// Routes the paths under `prefix` to `api`. The longest prefix wins. `needs` returns the
+    /// permission that a request requires.
     pub fn route(&mut self, prefix: &str, needs: fn(&Request) -> Need, api: impl Api) {
         self.routes.push(Route { prefix: prefix.to_owned(), needs, api: Arc::new(api) });
         self.routes.sort_by_key(|route| std::cmp::Reverse(route.prefix.len()));
     }
 
-    /// From now on the page of metrics has what this writes, too.
+    /// Registers a source for the metrics page.
     pub fn show(&self, source: impl Fn(&mut Page) + Send + Sync + 'static) {
         self.sources.write().unwrap_or_else(PoisonError::into_inner).push(Box::new(source));
     }
 
-    /// For the API that answers with the page.
+    /// Returns the registered sources, for the API that serves the metrics page.
     pub fn sources(&self) -> Sources {
         self.sources.clone()
     }
 
-    /// Answers what was asked at an address that serves this.
+    /// Handles a request from a listener that serves `serves`.
     pub(crate) async fn answer(
         &self,
         serves: Serves,
@@ -247,7 +250,7 @@ impl Front {
         let route = route.filter(|_| serves.has(path));
         let asks_leave = *request.method() == Method::OPTIONS;
         let changes = own && !asks_leave && !only_reads(request.method());
-        // At an address that serves some paths there is nothing else.
+        // On a restricted listener, other paths get 404 rather than 403.
         let is_here = route.is_some() || serves == Serves::All;
         if changes && is_here && cors::is_foreign(&self.cors, request.headers()) {
             pass_over(request.into_body()).await;
@@ -273,7 +276,7 @@ impl Front {
             },
         };
         let (from, api) = (caller.address.ip(), route.map_or("", |route| &route.prefix));
-        // A browser first asks without credentials, and is told to show some.
+        // Browsers first try without credentials, which does not count as a failed login.
         let shows = !is_grpc && request.headers().contains_key(http::header::AUTHORIZATION);
         let mut response = match (refused, route) {
             (Some(why), route) => {
@@ -281,16 +284,16 @@ impl Front {
                     Some(route) => route.api.refuse(&request, &why),
                     None => why.page(),
                 };
-                // Some clients of HTTP/2 lose an answer that comes before they have sent all.
+                // Some HTTP/2 clients lose a response that arrives before they finish sending.
                 if !is_grpc {
                     pass_over(request.into_body()).await;
                 }
                 refusal
             }
             _ if asks_leave && !self.passes_preflights => Response::new(Body::empty()),
-            // What is spoken by gRPC is counted where its keys are known.
+            // gRPC requests are counted by the API, which knows their keys.
             (None, Some(route)) if is_grpc => route.api.answer(request, caller).await,
-            // In a box: otherwise each call of gRPC would carry the room for it.
+            // Boxed so that it does not enlarge the future of every gRPC call.
             (None, Some(route)) => Box::pin(self.answer_page(route, request, caller, own)).await,
             (None, None) => {
                 if !is_grpc {
@@ -314,7 +317,8 @@ impl Front {
         response
     }
 
-    /// What is no gRPC: it is counted here and, if `packs`, compressed for who takes it so.
+    /// Handles a non-gRPC request, records its metrics and, if `packs` is set, compresses the
+    /// response for clients that accept gzip.
     async fn answer_page(
         &self,
         route: &Route,

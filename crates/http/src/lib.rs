@@ -1,17 +1,17 @@
-//! The one front: every API of a node is reached through the listeners, the limits and the
-//! counts here.
+//! The shared HTTP server: all APIs of a node use its listeners, limits and metrics.
 //!
-//! **How an API joins**: a function from a [`Request`] and its [`Caller`] to a response, and
-//! a line that says below which path it answers and what that needs of whoever asks
-//! ([`Front::route`]). Both bodies are streams; [`whole`] collects a small one, up to the API's limit.
-//! What it counts it shows by [`Front::show`].
+//! **Adding an API**: write a function from a [`Request`] and its [`Caller`] to a response, and
+//! register it with its path prefix and required permission ([`Front::route`]). Both bodies are
+//! streams; [`whole`] collects a small one, up to the API's limit. Register metrics with
+//! [`Front::show`].
 //!
 //! **Invariants**
-//! - A connection that says nothing, stops in the middle or takes nothing is closed after a named time.
-//! - What a guard refuses reaches no API, and no path is without a right.
-//! - Clients' connections never take the descriptors that the node itself needs.
+//! - A connection that is idle, stalls mid-request or stops reading is closed after a defined
+//!   timeout.
+//! - A request that the guard rejects reaches no API, and every path declares a permission.
+//! - Client connections never use up the file descriptors that the node itself needs.
 //!
-//! **Must not know**: what is asked, and who keeps the state.
+//! **Must not know**: the meaning of requests, and where state is stored.
 
 mod authority;
 mod begin;

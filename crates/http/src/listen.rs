@@ -1,5 +1,4 @@
-//! Connections: who may have one, for how long it may say nothing, and HTTP/1 and HTTP/2
-//! on one port.
+//! Listeners: connection limits, timeouts, and HTTP/1 and HTTP/2 on one port.
 
 use crate::begin::{Begun, begin};
 use crate::counts::{Counts, Metered, Open};
@@ -21,59 +20,59 @@ use tokio::io::{AsyncReadExt, DuplexStream};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::task::JoinHandle;
 
-/// A connection that has not sent a whole head of a request for so long is closed, also when
-/// it waits between two requests. Longer than the minute after which monitoring asks again.
+/// The timeout for request headers, which is also the idle timeout between requests. It exceeds the
+/// one-minute interval of monitoring.
 pub const HEAD_WITHIN: Duration = Duration::from_secs(75);
-/// A request whose body stands still for so long is given up.
+/// The timeout for a stalled request body.
 pub const PIECE_WITHIN: Duration = Duration::from_secs(30);
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(30);
 const KEEPALIVE_WITHIN: Duration = Duration::from_secs(20);
-/// Descriptors that clients leave to the node: its log, its state, its peers, its series.
+/// File descriptors reserved for the node's log, state, peers and time series.
 const RESERVED: u64 = 512;
-/// How long clients may take to get their answers and to go when the node stops.
+/// The grace period for clients to get their responses and disconnect at shutdown.
 const LEFT_WITHIN: Duration = Duration::from_secs(3);
-/// A connection that was just made may still bring its request when the node stops.
+/// The grace period for a new connection to send its request at shutdown.
 const BEGUN_WITHIN: Duration = Duration::from_millis(100);
-/// Between two looks whether all have gone.
+/// The poll interval while draining connections.
 const LOOK_AGAIN: Duration = Duration::from_millis(5);
-/// Between two lines of the log about connections that were refused.
+/// The minimum interval between log messages about rejected connections.
 const TELL_AGAIN: Duration = Duration::from_secs(10);
 
-/// What connections may take.
+/// Connection limits.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Connections at a time.
+    /// The maximum number of concurrent connections.
     pub connections: usize,
-    /// Those of one address among them, so that nobody keeps the others out.
+    /// The maximum per client address, so that one client cannot starve the others.
     pub connections_of_one: usize,
-    /// Concurrent streams of one HTTP/2 connection.
+    /// The maximum number of concurrent streams per HTTP/2 connection.
     pub streams: u32,
 }
 
-/// How many connections leave the node enough descriptors, if the process may open so many.
+/// Returns the connection limit that leaves the node enough of its `allowed` file descriptors.
 pub fn reserve_descriptors(allowed: u64) -> usize {
     let most = allowed.saturating_sub(RESERVED).max(allowed / 4);
     usize::try_from(most).unwrap_or(usize::MAX)
 }
 
-/// How a connection of HTTP/2 begins.
+/// The start of the HTTP/2 preface.
 const HTTP2: [u8; 4] = *b"PRI ";
-/// What a connection within the process holds that nobody has read yet.
+/// The buffer size of an in-process connection.
 const INSIDE_BYTES: usize = 256 << 10;
 
-/// Where somebody is taken to be who comes by no network.
+/// The address reported for in-process and Unix socket clients.
 const HERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-/// Where a front listens.
+/// A listener's configuration.
 #[derive(Clone, Debug)]
 pub struct Listen {
-    /// The address; port 0: any that is free.
+    /// The bind address. Port 0 picks a free port.
     pub address: SocketAddr,
-    /// With what certificates; `None`: in the plain.
+    /// The TLS configuration, or `None` for plaintext.
     pub tls: Option<Arc<Tls>>,
-    /// The setting with this address, for who has to change it.
+    /// The name of the setting with this address, for error messages.
     pub setting: &'static str,
-    /// What is served there.
+    /// The paths to serve.
     pub serves: Serves,
 }
 
@@ -83,27 +82,27 @@ impl From<SocketAddr> for Listen {
     }
 }
 
-/// A front that is open; closing it ends its listeners.
+/// A running server. Closing it stops its listeners.
 pub struct Serving {
     tasks: Vec<JoinHandle<()>>,
     counts: Arc<Counts>,
     front: Arc<Front>,
-    /// What it listens on (with the real ports where 0 was asked for).
+    /// The bound addresses, with port 0 replaced by the actual port.
     pub addresses: Vec<SocketAddr>,
 }
 
-/// A way to all APIs for what runs in this process. Who comes by it is the member, and needs neither
-/// a port nor a certificate.
+/// In-process access to all APIs. By default, callers act as the cluster member itself, and need
+/// neither a port nor a certificate.
 #[derive(Clone)]
 pub struct Inside(Arc<Front>);
 
 impl Inside {
-    /// The caller's end of a new connection. He speaks HTTP/2 or HTTP/1.1.
+    /// Opens a connection that accepts HTTP/2 or HTTP/1.1, and returns the client's end.
     pub fn connect(&self) -> DuplexStream {
         self.open(Caller { address: HERE, certificate: None, encrypted: false, who: Who::Member })
     }
 
-    /// The same for a caller whom the guard has admitted: what is asked there has that caller's rights.
+    /// Opens a connection with the permissions of a caller that the guard has already admitted.
     pub fn connect_for(&self, caller: &Caller) -> DuplexStream {
         self.open(Caller { certificate: None, ..caller.clone() })
     }
@@ -140,12 +139,12 @@ impl Inside {
 }
 
 impl Serving {
-    /// See [`Inside`].
+    /// Returns a handle for in-process connections.
     pub fn inside(&self) -> Inside {
         Inside(self.front.clone())
     }
 
-    /// Serves all APIs at a socket that is a file, too. One that an earlier run has left is replaced.
+    /// Also serves all APIs on a Unix socket. Replaces a stale socket file.
     pub fn serve_file(&mut self, path: &Path, streams: u32) -> io::Result<()> {
         let is_socket = path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket());
         if is_socket && std::os::unix::net::UnixStream::connect(path).is_err() {
@@ -168,16 +167,15 @@ impl Serving {
         }));
     }
 
-    /// Accepts no more connections.
+    /// Stops accepting connections.
     pub fn close(&self) {
         for task in &self.tasks {
             task.abort();
         }
     }
 
-    /// Accepts no more connections, and lets the clients go without an error: what they have asked is
-    /// answered, and they hear that they have to ask another node from now on. Holds for all fronts that
-    /// count together.
+    /// Shuts down gracefully: stops accepting connections, finishes requests in flight, and tells
+    /// clients to reconnect elsewhere. Applies to all routers that share these counters.
     pub async fn leave(&self) {
         self.counts.leave();
         let all = async {
@@ -197,14 +195,14 @@ impl Serving {
 }
 
 impl Front {
-    /// Serves all APIs on these addresses, on the present runtime.
+    /// Serves all APIs on these addresses, on the current runtime.
     pub async fn serve(self, addresses: &[Listen], limits: Limits) -> io::Result<Serving> {
         self.counts.allow(limits.connections, limits.connections_of_one);
         let front = Arc::new(self);
         let (counts, own) = (front.counts.clone(), front.clone());
         let mut serving = Serving { tasks: Vec::new(), counts, front: own, addresses: Vec::new() };
         for listen @ Listen { address, tls, setting, serves } in addresses {
-            // An address that is named with TLS and without is listened on once, and takes both.
+            // An address listed both with and without TLS gets one listener that accepts both.
             let is_twin = |other: &Listen| {
                 let is_same = (other.address, other.serves) == (listen.address, listen.serves);
                 is_same && address.port() != 0 && other.tls.is_some() != tls.is_some()
@@ -238,7 +236,7 @@ impl Front {
     }
 }
 
-/// What a listener's connections have in common.
+/// The settings that a listener's connections share.
 #[derive(Clone)]
 struct Listener {
     front: Arc<Front>,
@@ -248,7 +246,7 @@ struct Listener {
     serves: Serves,
 }
 
-/// Where connections come from.
+/// A listening socket.
 enum Socket {
     Port(TcpListener),
     File(UnixListener),
@@ -261,7 +259,7 @@ impl Socket {
             Socket::File(socket) => return Ok((Stream::Local(socket.accept().await?.0), HERE)),
         };
         let _ = stream.set_nodelay(true);
-        // Whoever vanished without a word is noticed, whatever the protocol.
+        // TCP keepalive detects dead peers for every protocol.
         let keepalive = socket2::TcpKeepalive::new().with_time(KEEPALIVE_EVERY);
         let _ = socket2::SockRef::from(&stream).set_tcp_keepalive(&keepalive);
         Ok((Stream::Plain(stream), address))
@@ -297,7 +295,8 @@ async fn accept(socket: Socket, listener: Listener) {
     }
 }
 
-/// A connection whose client has begun to speak: whether that is HTTP/2, and what certificate it has shown.
+/// Waits for the client's first bytes. Returns the connection, whether it is HTTP/2, and the client
+/// certificate.
 async fn begun(
     stream: Stream,
     address: SocketAddr,
@@ -315,7 +314,8 @@ async fn begun(
     }
 }
 
-/// Shakes hands if the listener wants that. One that takes both forgets its TLS for a client without.
+/// Performs the TLS handshake if the listener has TLS. On a dual listener, clears `listener.tls`
+/// for a plaintext client.
 async fn secured(
     stream: TcpStream,
     address: SocketAddr,
@@ -358,7 +358,7 @@ async fn connection(stream: Stream, address: SocketAddr, open: Open, mut listene
     let serving = async {
         if http2 {
             let mut http = http2::Builder::new(TokioExecutor::new());
-            // No call of gRPC needs a date, and the front gives one to all else.
+            // gRPC needs no `Date` header, and the router adds one to other responses.
             http.auto_date_header(false)
                 .timer(TokioTimer::new())
                 .keep_alive_interval(KEEPALIVE_EVERY)

@@ -1,4 +1,4 @@
-//! Answers compressed by gzip, for those who take them so.
+//! gzip compression of responses.
 
 use crate::body::Body;
 use flate2::Compression;
@@ -6,16 +6,16 @@ use flate2::write::GzEncoder;
 use http::{HeaderMap, HeaderValue, Response, header};
 use std::io::Write;
 
-/// Shorter answers are sent as they are.
+/// The minimum body size to compress.
 const SHORT: usize = 1_400;
 
-/// What is compressed on a thread of its own: it would hold others up.
+/// Bodies of at least this size are compressed on a blocking thread, to avoid stalling other tasks.
 const LONG: usize = 64 << 10;
-/// Kinds of content that get shorter by it.
+/// Compressible content types.
 const TEXTS: [&str; 4] =
     ["text/", "application/json", "application/xml", "application/openmetrics-text"];
 
-/// An answer, compressed if it may be and is worth it.
+/// Compresses a response if the client accepts gzip and the body benefits.
 pub(crate) async fn packed(takes_gzip: bool, answer: Response<Body>) -> Response<Body> {
     let kind = answer.headers().get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
     let is_text = kind.is_none_or(|kind| TEXTS.iter().any(|text| kind.starts_with(text)));
@@ -38,7 +38,7 @@ pub(crate) async fn packed(takes_gzip: bool, answer: Response<Body>) -> Response
         LONG.. => tokio::task::spawn_blocking(pack).await.map_err(std::io::Error::other),
         _ => Ok(pack()),
     };
-    // Writing to memory does not fail; if it did, the answer would go as it is.
+    // Writing to memory cannot fail, but fall back to the uncompressed body anyway.
     let Ok(body) = packed.and_then(|packed| packed) else {
         return Response::from_parts(head, again.into());
     };
@@ -47,8 +47,7 @@ pub(crate) async fn packed(takes_gzip: bool, answer: Response<Body>) -> Response
     Response::from_parts(head, body.into())
 }
 
-/// Whether gzip is among the encodings that a request takes. Named itself, it counts for
-/// more than `*`.
+/// Returns whether `Accept-Encoding` allows gzip. An explicit `gzip` entry overrides `*`.
 pub(crate) fn takes_gzip(headers: &HeaderMap) -> bool {
     let lists = headers.get_all(header::ACCEPT_ENCODING).iter();
     let codings = lists.filter_map(|list| list.to_str().ok()).flat_map(|list| list.split(','));

@@ -1,11 +1,11 @@
-//! What the front shows of its clients on the page of metrics.
+//! Prometheus metrics for client connections and requests.
 
 use crate::counts::{Calls, Counts};
 use std::sync::Arc;
 use synod_metrics::{Family, Page, counter, gauge};
 use synod_net::Tls;
 
-/// The families.
+/// The metric families.
 pub const METRICS: &[Family] = &[
     counter(
         "synod_http_requests_total",
@@ -44,7 +44,7 @@ pub const METRICS: &[Family] = &[
 ];
 
 impl Counts {
-    /// Writes all of them. `peers`: what other members are shown, if the node speaks TLS with them.
+    /// Writes all metrics. `peers` is the TLS configuration for other members, if any.
     pub fn show(&self, page: &mut Page, peers: Option<&Arc<Tls>>) {
         page.describe(METRICS);
         let calls = self.calls();

@@ -1,6 +1,5 @@
-//! Slow requests: each leaves a line in the log, a place among the recent events, and an
-//! exemplar in its histogram, all three with the same id. Those that are quick enough pay
-//! one comparison.
+//! Slow request tracking. Each slow request produces a log line, a recent event and a histogram
+//! exemplar, all with the same ID. A fast request costs one comparison.
 
 use crate::demand::Demand;
 use bytes::Bytes;
@@ -11,39 +10,39 @@ use std::time::{Duration, SystemTime};
 use synod_metrics::{Counter, Exemplar, Histogram};
 use synod_net::Rate;
 
-/// The header by which a caller says of which trace its request is (W3C Trace Context).
+/// The W3C Trace Context header that carries the caller's trace ID.
 pub const TRACE_HEADER: &str = "traceparent";
-/// How many are kept to look at.
+/// The number of recent slow requests kept.
 const KEPT: usize = 500;
-/// Bytes of a key that are shown, at most.
+/// The maximum number of key bytes shown.
 const KEY_BYTES: usize = 128;
 
-/// What a request is about, as far as it is known.
+/// The target of a request, as far as it is known.
 #[derive(Clone, Default, Debug)]
 pub struct Subject {
-    /// A key, the first of several; a name or a path where those are asked for.
+    /// The request's first key, name or path.
     pub key: Bytes,
-    /// The revision to read at; 0: the newest.
+    /// The revision to read at, or 0 for the latest.
     pub revision: i64,
 }
 
-/// By what a slow request is found.
+/// The ID that correlates a slow request's records.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RequestId {
     /// `trace_id` if the caller gave one, else `request_id`.
     pub label: &'static str,
-    /// The id itself.
+    /// The ID's value.
     pub id: String,
 }
 
-/// A request that was slow.
+/// A record of a slow request.
 #[derive(Clone, Debug)]
 pub struct SlowRequest {
-    /// When it ended.
+    /// The completion time.
     pub at: SystemTime,
-    /// How long it took.
+    /// The duration.
     pub took: Duration,
-    /// By what it is found.
+    /// The correlation ID.
     pub id: RequestId,
     method: String,
     code: &'static str,
@@ -65,14 +64,14 @@ impl std::fmt::Display for SlowRequest {
     }
 }
 
-/// Which requests are slow, and those that were of late.
+/// The slow request threshold and the recent slow requests.
 pub struct Slow {
-    /// Microseconds from which on one is.
+    /// The threshold in microseconds.
     bound_us: u64,
-    /// How many were.
+    /// The total number of slow requests.
     pub total: Counter,
     kept: Mutex<Kept>,
-    /// Where all are counted that could be slow, by who asks.
+    /// The per-client load of all tracked requests, slow or not.
     pub demand: Arc<Demand>,
 }
 
@@ -82,14 +81,14 @@ struct Kept {
 }
 
 impl Slow {
-    /// Requests are slow from so many milliseconds on; 0: none is.
+    /// Creates a tracker with a threshold of `ms` milliseconds. 0 disables it.
     pub fn from_ms(ms: u64, demand: Arc<Demand>) -> Slow {
         let bound_us = if ms == 0 { u64::MAX } else { ms.saturating_mul(1_000) };
         let kept = Kept { recent: VecDeque::new(), rate: Rate::new() };
         Slow { bound_us, total: Counter::default(), kept: Mutex::new(kept), demand }
     }
 
-    /// Whether a request that took so long was slow.
+    /// Returns whether a duration of `us` microseconds counts as slow.
     pub fn is_slow(&self, us: u64) -> bool {
         us >= self.bound_us
     }
@@ -98,12 +97,12 @@ impl Slow {
         self.kept.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// Those of late, oldest first.
+    /// Returns the recent slow requests, oldest first.
     pub fn recent(&self) -> Vec<SlowRequest> {
         self.kept().recent.iter().cloned().collect()
     }
 
-    /// Tells of a request that was slow; `seconds` is where its time was counted.
+    /// Records a slow request, and adds an exemplar to its latency histogram `seconds`.
     pub fn tell(
         &self,
         seconds: &Histogram,
@@ -153,7 +152,7 @@ fn request_id(trace: Option<&HeaderValue>) -> RequestId {
         return RequestId { label: "trace_id", id };
     }
     let mut bytes = [0; 8];
-    // Without entropy the time has to do: the id is for people who look for a line.
+    // Without entropy, the time suffices: the ID only serves to search logs.
     if getrandom::fill(&mut bytes).is_err() {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         bytes = (now.as_nanos() as u64).to_be_bytes();
@@ -161,8 +160,8 @@ fn request_id(trace: Option<&HeaderValue>) -> RequestId {
     RequestId { label: "request_id", id: format!("{:016x}", u64::from_be_bytes(bytes)) }
 }
 
-/// The trace that a `traceparent` names: version, trace, caller's span and flags, in
-/// hexadecimal digits with dashes between. Later versions may have more behind.
+/// Extracts the trace ID from a `traceparent`: version, trace ID, parent span and flags, in hex
+/// separated by dashes. Later versions may append fields.
 fn trace_id(value: &[u8]) -> Option<String> {
     let mut parts = std::str::from_utf8(value).ok()?.trim().split('-');
     let mut part = |length: usize| {

@@ -1,5 +1,4 @@
-//! Callers who never end a handshake, or show certificates that are no good: others are served
-//! meanwhile.
+//! Normal clients are served while others stall their handshakes or present invalid certificates.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -11,14 +10,15 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
-/// What one address may have, and how many connections more it tries to get.
+/// The per-address connection limit, and the number of connections attempted beyond it.
 const OF_ONE: usize = 100;
 const TOO_MANY: usize = 50;
-/// Requests of those who do no harm; none waits so long.
+/// The number of requests from normal clients, and the latency bound for each.
 const REQUESTS: usize = 50;
 const AT_MOST: Duration = Duration::from_secs(5);
 
-/// The authority of a folder, and a certificate by it that is good for so long, with its key.
+/// Issues a certificate valid for `life` from the directory's CA. Returns the CA, certificate and
+/// key files.
 fn certify(dir: &Path, name: &str, life: Duration) -> [PathBuf; 3] {
     std::fs::create_dir_all(dir).expect("a folder");
     let files = ["ca.pem".into(), format!("{name}.pem"), format!("{name}.key")];
@@ -43,7 +43,7 @@ async fn connect(from: [u8; 4], to: SocketAddr) -> std::io::Result<TcpStream> {
     socket.connect(to).await
 }
 
-/// One request on a connection of its own.
+/// Sends one request on a new connection.
 async fn ask(by: &CallerTls, from: [u8; 4], to: SocketAddr) -> std::io::Result<String> {
     let stream = connect(from, to).await?;
     let mut stream: Stream = by.connect("127.0.0.1", "http/1.1", stream).await?;
@@ -66,7 +66,7 @@ async fn bad_handshakes_hold_up_nobody_else() {
     let tls = Tls::open(options).expect("it fits");
     let good = CallerTls::open(&ca, Some((&cert, &key))).expect("a caller");
     let [_, cert, key] = certify(&dir.path().join("ours"), "late", Duration::ZERO);
-    // Certificates end by the second.
+    // Certificate expiry has a granularity of one second.
     tokio::time::sleep(Duration::from_millis(1_100)).await;
     let expired = CallerTls::open(&ca, Some((&cert, &key))).expect("a caller");
     let [_, cert, key] = certify(&dir.path().join("others"), "ann", DAY);
@@ -87,7 +87,7 @@ async fn bad_handshakes_hold_up_nobody_else() {
     let mut endless = Vec::new();
     for _ in 0..OF_ONE + TOO_MANY {
         let mut stream = connect([127, 0, 0, 2], at).await.expect("connected");
-        // A handshake begins with this byte. Those that are too many may be closed by now.
+        // A TLS handshake starts with this byte. Connections over the limit may already be closed.
         let _ = stream.write_all(&[0x16]).await;
         endless.push(stream);
     }

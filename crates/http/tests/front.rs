@@ -1,4 +1,4 @@
-//! What every API has from the front, tried over its sockets with an API of the test's own.
+//! Tests of the router's shared behavior over real sockets, with a test API.
 
 use bytes::Bytes;
 use http_body_util::StreamBody;
@@ -11,7 +11,7 @@ use synod_testkit::scaled;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Bytes of the streams; `SYNOD_STREAM_MIB` sets others.
+/// Returns the stream size in bytes. `SYNOD_STREAM_MIB` overrides it.
 fn streamed() -> u64 {
     let mib = std::env::var("SYNOD_STREAM_MIB").ok().and_then(|n| n.parse().ok());
     mib.unwrap_or(512_u64) << 20
@@ -23,7 +23,7 @@ async fn open(front: Front, connections: usize) -> Serving {
     front.serve(&[any.into()], limits).await.expect("the front opens")
 }
 
-/// As many bytes as the path says, and as many back as came.
+/// Echoes the request body.
 async fn mirror(request: Request, _: Caller) -> http::Response<Body> {
     let pieces = http_body_util::BodyStream::new(request.into_body());
     let pieces = futures_util::StreamExt::filter_map(pieces, |frame| async { frame.ok() });
@@ -66,7 +66,7 @@ async fn an_api_streams_both_ways_in_constant_memory() {
     assert!(most < before + (64 << 20), "{before} bytes became {most}");
 }
 
-/// What a client that says this, and then nothing, gets until it is cut off.
+/// Sends `text`, then returns everything received until the server disconnects.
 async fn said(at: SocketAddr, text: &str) -> String {
     let mut stream = TcpStream::connect(at).await.expect("connected");
     stream.write_all(text.as_bytes()).await.expect("sent");
@@ -75,7 +75,7 @@ async fn said(at: SocketAddr, text: &str) -> String {
     answer
 }
 
-/// The clock runs ahead whenever all wait.
+/// The paused clock advances whenever all tasks are idle.
 #[tokio::test(start_paused = true)]
 async fn silent_clients_are_cut_off() {
     let mut front = Front::new(Open, Vec::new(), Arc::default());
@@ -90,7 +90,7 @@ async fn silent_clients_are_cut_off() {
     let serving = open(front, 10).await;
     let at = serving.addresses[0];
     assert_eq!(said(at, "").await, "", "not a word");
-    // What could become HTTP/2.
+    // Prefixes of the HTTP/2 preface.
     assert_eq!(said(at, "P").await, "");
     assert_eq!(said(at, "PRI * HTTP/2.0").await, "");
     let half = said(at, "GET /whole HT").await;
@@ -101,7 +101,7 @@ async fn silent_clients_are_cut_off() {
     assert!(long.starts_with("HTTP/1.1 413"), "more than allowed: {long}");
 }
 
-/// A byte now and then is no sign of life.
+/// A trickle of bytes does not keep a request alive.
 #[tokio::test(start_paused = true)]
 async fn who_sends_too_slowly_is_cut_off() {
     let mut front = Front::new(Open, Vec::new(), Arc::default());
@@ -130,7 +130,7 @@ async fn who_sends_too_slowly_is_cut_off() {
     assert_eq!(&answer, b"HTTP/1.1 408");
 }
 
-/// What browsers do for a page of somebody else's, and what everybody gets.
+/// Covers CSRF protection and response compression.
 #[tokio::test]
 async fn pages_of_others_change_nothing_and_long_texts_get_shorter() {
     let counts = Arc::new(Counts::default());
@@ -161,7 +161,7 @@ async fn pages_of_others_change_nothing_and_long_texts_get_shorter() {
     assert_eq!(calls[&("/long".to_owned(), 200)].requests, 2);
 }
 
-/// The system asks whether a client is still there, also one of HTTP/1 that says nothing.
+/// TCP keepalive is enabled, even for a silent HTTP/1 client.
 #[tokio::test]
 async fn vanished_clients_are_noticed() {
     const KEEPALIVE_TIMER: &str = "02:";
