@@ -1,7 +1,7 @@
-//! Files of bbolt, etcd's database: trees of pages, read only.
+//! Read-only parser for bbolt, etcd's B+tree database format.
 //!
-//! **Invariant**: nothing in a file is believed. Places beyond its end, trees that lead back into
-//! themselves and unknown kinds of pages are told as damage.
+//! **Invariant**: file contents are untrusted. Out-of-range offsets, cycles and unknown page types
+//! are reported as corruption.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -10,21 +10,21 @@ use std::path::Path;
 
 type Outcome<T = ()> = Result<T, String>;
 
-/// What the pages begin with that describe the whole.
+/// Magic number of a meta page.
 pub const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
-/// A page's head: its number, kind, count of entries, and how many pages follow that belong to it.
+/// Page header size: page ID, type, entry count and overflow page count.
 const HEAD: usize = 16;
 const ENTRY: usize = 16;
 const BRANCH: u16 = 1;
 const LEAF: u16 = 2;
-/// The description of the whole, behind the page's head: 56 bytes and their hash.
+/// Size of the metadata after a meta page's header, without the checksum that follows.
 const WHOLE: usize = 56;
 const PAGE_SIZES: [u64; 5] = [4 << 10, 8 << 10, 16 << 10, 32 << 10, 64 << 10];
-/// The most that a page and its overflow pages may hold. They are read into memory at once.
+/// Maximum size of a page plus its overflow pages, which are read into memory together.
 const PAGE_BYTES_MAX: u64 = 256 << 20;
 
-/// An open file.
+/// An open bbolt database.
 pub struct Bbolt {
     file: File,
     page_bytes: u64,
@@ -32,11 +32,11 @@ pub struct Bbolt {
     root: u64,
 }
 
-/// A tree of pairs in it.
+/// A B+tree of key-value pairs.
 pub enum Bucket {
-    /// By the number of its first page.
+    /// The ID of the root page.
     Tree(u64),
-    /// A single page, kept as a value.
+    /// A single page, stored inline as a value.
     Inline(Vec<u8>),
 }
 
@@ -67,7 +67,7 @@ fn hash(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)
 }
 
-/// The number of the last transaction, the size of pages, how many there are, and the root.
+/// Parses a meta page into transaction ID, page size, page count and root page.
 fn whole(bytes: &[u8]) -> Option<(u64, u64, u64, u64)> {
     let about = bytes.get(HEAD..HEAD + WHOLE)?;
     let is_good = u32_at(about, 0).ok()? == MAGIC
@@ -80,10 +80,10 @@ fn whole(bytes: &[u8]) -> Option<(u64, u64, u64, u64)> {
 }
 
 impl Bbolt {
-    /// Opens a file as it was after its last transaction.
+    /// Opens a database at its last committed transaction.
     pub fn open(path: &Path) -> Outcome<Bbolt> {
         let file = File::open(path).map_err(|e| e.to_string())?;
-        // Two pages describe the whole in turn, so that one is always good.
+        // The two meta pages are written alternately, so one is always valid.
         let places = [0].into_iter().chain(PAGE_SIZES);
         let found = places.filter_map(|place| {
             let mut begin = [0; HEAD + WHOLE + 8];
@@ -126,7 +126,7 @@ impl Bbolt {
         }
     }
 
-    /// A bucket at the top.
+    /// Looks up a top-level bucket.
     pub fn bucket(&self, name: &str) -> Outcome<Option<Bucket>> {
         let mut found = None;
         self.each(&Bucket::Tree(self.root), |key, value| {
@@ -141,9 +141,9 @@ impl Bbolt {
         Ok(found)
     }
 
-    /// Hands on all pairs, by key.
+    /// Calls `take` for each pair, in key order.
     pub fn each(&self, bucket: &Bucket, mut take: impl FnMut(&[u8], &[u8]) -> Outcome) -> Outcome {
-        // Pages to look at, the next one last.
+        // Stack of pages to visit.
         let mut left = match bucket {
             Bucket::Inline(page) => return entries(page, &mut take).map(drop),
             Bucket::Tree(root) => vec![*root],
@@ -162,7 +162,7 @@ impl Bbolt {
     }
 }
 
-/// Hands on the pairs of a leaf; gives the pages below a branch.
+/// Calls `take` for each pair of a leaf page, or returns the children of a branch page.
 fn entries(page: &[u8], take: &mut impl FnMut(&[u8], &[u8]) -> Outcome) -> Outcome<Vec<u64>> {
     let (kind, count) = (u16_at(page, 8)?, usize::from(u16_at(page, 10)?));
     let room = page.len().checked_sub(HEAD + count * ENTRY);

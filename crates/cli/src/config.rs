@@ -1,4 +1,4 @@
-//! `synod config`: a configuration of monitoring, looked over without a server.
+//! `synod config`: validates a monitoring configuration offline.
 
 use crate::Outcome;
 use crate::up::quoted;
@@ -24,7 +24,7 @@ enum ConfigCommand {
     },
 }
 
-/// Runs it.
+/// Runs the command.
 pub fn run(args: &ConfigArgs) -> Outcome {
     let ConfigCommand::Check { files } = &args.command;
     let wrong = files.iter().filter(|file| !check(file)).count();
@@ -34,7 +34,7 @@ pub fn run(args: &ConfigArgs) -> Outcome {
     }
 }
 
-/// Says what there is to say of a file; gives whether it can be used.
+/// Prints the findings for a file, and returns whether it is valid.
 fn check(file: &Path) -> bool {
     println!("Checking {}", file.display());
     let Findings { wrong, ignored, doubtful, jobs, rule_files } = Config::examine(file);

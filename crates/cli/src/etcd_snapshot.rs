@@ -1,5 +1,5 @@
-//! What `etcdctl snapshot save` writes, as records of Synod's: live pairs with their revisions and
-//! versions, leases, users and roles.
+//! Converts an `etcdctl snapshot save` file to Synod records: live key-value pairs with their
+//! revisions and versions, leases, users and roles.
 
 use crate::bbolt::{Bbolt, Bucket};
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use synod_mvcc::{
 
 type Outcome<T = ()> = Result<T, String>;
 
-/// Records that are handed on at once.
+/// Number of records per batch.
 const AT_ONCE: usize = 1_000;
 
 /// etcd's record of a lease.
@@ -22,7 +22,7 @@ struct Lease {
     id: i64,
     #[prost(int64, tag = "2")]
     ttl: i64,
-    /// What was left when it was last written down; 0: all.
+    /// Remaining TTL at the last checkpoint; 0 means the full TTL.
     #[prost(int64, tag = "3")]
     left: i64,
 }
@@ -32,7 +32,7 @@ fn strange<E: std::fmt::Display>(what: &str) -> impl FnOnce(E) -> String {
     move |e| format!("{what} cannot be read: {e}")
 }
 
-/// The revision of a key in etcd's history, and whether it stands for a deletion.
+/// Decodes an etcd revision key into main revision, sub-revision and tombstone flag.
 fn place(key: &[u8]) -> Outcome<(i64, u32, bool)> {
     let number = |at: usize| {
         let bytes = key.get(at..at + 8)?;
@@ -44,7 +44,7 @@ fn place(key: &[u8]) -> Outcome<(i64, u32, bool)> {
     Ok((main as i64, sub, key.get(17) == Some(&b't')))
 }
 
-/// One of etcd's pairs, unless Synod cannot hold it.
+/// Converts an etcd key-value pair. Fails if the key is too long for Synod.
 pub fn pair(kv: mvccpb::KeyValue) -> Outcome<KeyValue> {
     let mvccpb::KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
     if key.len() > KEY_BYTES_MAX {
@@ -54,7 +54,7 @@ pub fn pair(kv: mvccpb::KeyValue) -> Outcome<KeyValue> {
     Ok(KeyValue { key, create_revision, mod_revision, version, value, lease })
 }
 
-/// Hands on what a file holds; gives its head, and how many pairs.
+/// Passes all records to `take`, and returns the snapshot header and the number of pairs.
 pub fn read(
     file: &Bbolt,
     mut take: impl FnMut(StagedPairs) -> Outcome,
@@ -75,7 +75,7 @@ pub fn read(
     Ok((head, count))
 }
 
-/// Hands on its live pairs; gives its head.
+/// Passes the live pairs to `take`, and returns the snapshot header.
 pub fn pairs(
     file: &Bbolt,
     import: &mut Import,
@@ -84,13 +84,13 @@ pub fn pairs(
     let history =
         file.bucket("key")?.ok_or("this database of bbolt is not etcd's: no bucket `key`")?;
     let mut head = head(file)?;
-    // What is live: the last place of each key, unless that is a deletion.
+    // Find each key's latest revision, omitting deleted keys.
     let mut live: HashMap<Bytes, (i64, u32)> = HashMap::new();
     file.each(&history, |at, value| {
         let (main, sub, deleted) = place(at)?;
         head.revision = head.revision.max(main);
         let key = mvccpb::KeyValue::decode(value).map_err(strange("a pair"))?.key;
-        // A restore that moves the revision up leaves a record without a key.
+        // A restore that bumps the revision leaves a record with an empty key.
         match deleted || key.is_empty() {
             true => drop(live.remove(&key)),
             false => drop(live.insert(key, (main, sub))),
@@ -111,7 +111,7 @@ pub fn pairs(
     Ok(head)
 }
 
-/// What etcd notes about the whole.
+/// Reads etcd's `meta` bucket.
 fn head(file: &Bbolt) -> Outcome<SnapshotHead> {
     let mut head = SnapshotHead { applied: 0, term: 0, revision: 1, compacted: 0 };
     let number = |value: &[u8]| value.first_chunk().map_or(0, |n| u64::from_be_bytes(*n));
@@ -130,7 +130,7 @@ fn head(file: &Bbolt) -> Outcome<SnapshotHead> {
     Ok(head)
 }
 
-/// Its users and roles. What signs their tokens is agreed on at the first start.
+/// Reads the users and roles. The token signing key is established at the first start.
 pub fn users(file: &Bbolt) -> Outcome<Users> {
     let mut all = Users::default();
     let each = |name: &str, take: &mut dyn FnMut(&[u8], &[u8]) -> Outcome| -> Outcome {
@@ -156,7 +156,7 @@ pub fn users(file: &Bbolt) -> Outcome<Users> {
             write: allowed.perm_type != authpb::permission::Type::Read as i32,
             range: KeyRange { key: allowed.key, end: allowed.range_end },
         });
-        // The role `root` needs no rights, and is no record here.
+        // The `root` role needs no permissions, and Synod does not store it.
         if name != synod_mvcc::ROOT {
             all.roles.insert(name, grants.collect());
         }
@@ -170,7 +170,7 @@ pub fn users(file: &Bbolt) -> Outcome<Users> {
         all.users.insert(name, User { number, hash, roles: user.roles.into_iter().collect() });
         Ok(())
     })?;
-    // Numbers are never given again.
+    // User numbers must never be reused.
     all.revision = all.revision.max(all.users.len() as u64 + 1);
     Ok(all)
 }

@@ -1,4 +1,4 @@
-//! `synod journal`: look at a node's journal without touching it.
+//! `synod journal`: inspects a node's journal read-only.
 
 use crate::Outcome;
 use clap::{Args, Subcommand};
@@ -27,7 +27,7 @@ enum What {
     },
 }
 
-/// `synod journal`.
+/// Runs `synod journal`.
 pub fn run(args: &JournalArgs) -> Outcome {
     match &args.what {
         What::Dump { data_dir } => walk(data_dir, true),
@@ -99,7 +99,7 @@ fn walk(data_dir: &Path, dump: bool) -> Outcome {
     ))
 }
 
-/// What the mark beside the segments says of them; a journal of an earlier version has none.
+/// Reads the mark file that describes the segments. Journals of older versions have none.
 fn read_mark(dir: &Path) -> Result<Option<Mark>, String> {
     match std::fs::read(dir.join(MARK_FILE)) {
         Ok(bytes) => Mark::decode(&bytes, 0).map(Some).map_err(|e| in_short(&e)),
@@ -108,7 +108,7 @@ fn read_mark(dir: &Path) -> Result<Option<Mark>, String> {
     }
 }
 
-/// Without the remedy, which is said once.
+/// Formats an error without its remedy, which is printed once at the end.
 fn in_short(error: &JournalError) -> String {
     match error {
         JournalError::Damaged { file, what, .. } => format!("{file}: {what}"),

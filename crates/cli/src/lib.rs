@@ -1,4 +1,4 @@
-//! The commands that ask a cluster, and those that look at files without one.
+//! Command-line clients for a cluster, and offline tools for its files.
 
 mod bbolt;
 pub mod certificate;

@@ -1,5 +1,5 @@
-//! `synod completion` and `synod manual`: the commands and their options, for a shell and for
-//! `man`. Both are made from what `--help` prints.
+//! `synod completion` and `synod manual`: generate shell completions and man pages from the same
+//! definitions as `--help`.
 
 use crate::Outcome;
 use clap::{Args, Command};
@@ -21,7 +21,7 @@ pub struct ManualArgs {
 }
 
 impl CompletionArgs {
-    /// Prints the shell's script.
+    /// Prints the completion script.
     pub fn run(&self, mut commands: Command) -> Outcome {
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut commands, "synod", &mut script);
@@ -30,7 +30,7 @@ impl CompletionArgs {
 }
 
 impl ManualArgs {
-    /// Writes the pages.
+    /// Writes the man pages.
     pub fn run(&self, commands: Command) -> Outcome {
         let dir = self.dir.display();
         std::fs::create_dir_all(&self.dir).map_err(|e| format!("cannot make {dir}: {e}"))?;

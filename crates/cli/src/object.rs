@@ -1,4 +1,4 @@
-//! `synod object`: the keys to the cluster's objects, where their copies are, and whether they are whole.
+//! `synod object`: S3 credentials, replica locations and integrity checks.
 
 mod key;
 
@@ -23,7 +23,7 @@ use synod_s3::{
 };
 use synod_schedule::bytes_text;
 
-/// How long a signed question is good, s.
+/// Lifetime of a presigned request, in seconds.
 const GOOD_FOR: u64 = 60;
 const ANSWER_MAX: usize = 16 << 20;
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -69,7 +69,7 @@ enum What {
     },
 }
 
-/// `synod object`.
+/// Runs `synod object`.
 pub fn run(args: ObjectArgs) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -97,7 +97,7 @@ pub fn run(args: ObjectArgs) -> Outcome {
     })
 }
 
-/// `synod object status`.
+/// Runs `synod object status`.
 async fn status(connect: &Connect) -> Outcome {
     let take = |status: u16, text: String| match status {
         200 => serde_json::from_str::<Vec<NodeStatus>>(&text).map_err(|e| e.to_string()),
@@ -129,7 +129,7 @@ async fn status(connect: &Connect) -> Outcome {
     Ok(())
 }
 
-/// `synod object scrub`: begins it on all nodes, and follows it to its end.
+/// Runs `synod object scrub`: starts a scrub on all nodes and waits for it to finish.
 async fn scrub(connect: &Connect, client: &Client, access: &Access) -> Outcome {
     let what = ("synod-scrub", "");
     let mut nodes: Vec<NodeStatus> = ask(client, access, &Method::POST, "/", what).await?;
@@ -158,12 +158,12 @@ async fn scrub(connect: &Connect, client: &Client, access: &Access) -> Outcome {
     if wrong.is_empty() { Ok(()) } else { Err(wrong.join("\n")) }
 }
 
-/// What a check of all copies has left undone on a node.
+/// Returns the problems that a scrub left unresolved on a node.
 fn unfinished(node: &NodeStatus) -> Vec<String> {
     let name = printable(&node.name);
     match &node.status {
         None => vec![format!("{name} does not answer: {}", printable(&node.why))],
-        // It has forgotten that it was asked.
+        // The node has no record of the scrub request.
         Some(status) if status.scrub.asked == 0 => {
             vec![format!("{name} was started again meanwhile, or is of an older version")]
         }
@@ -193,7 +193,7 @@ fn row(node: &NodeStatus) -> [String; 6] {
     [node.name.clone(), state, copies, bytes, free, node.url.clone()]
 }
 
-/// `synod explain object`.
+/// Runs `synod explain object`.
 pub(crate) async fn explain(connect: &Connect, object: &str) -> Outcome {
     let client = synod_agent::access::connect(&connect.endpoints).await?;
     let access = key::credentials(connect, &client).await?;
@@ -215,7 +215,7 @@ async fn tell(
     Ok(())
 }
 
-/// The cluster's key pair.
+/// Returns the cluster's S3 key pair.
 pub async fn access(client: &Client) -> Outcome<Access> {
     let found = client.get(ACCESS).await.map_err(|e| e.to_string())?;
     let found = found.ok_or(
@@ -224,14 +224,14 @@ pub async fn access(client: &Client) -> Outcome<Access> {
     from_slice(&found).map_err(|e| format!("the key {ACCESS}: {e}"))
 }
 
-/// For a shell, and for whoever reads.
+/// Formats a key pair as shell variable assignments.
 pub fn variables(access: &Access) -> String {
     format!("AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={}", access.access_key, access.secret_key)
 }
 
-/// Asks one node after another: any that runs can say it.
+/// Fetches an object's details from the first node that responds.
 async fn find(client: &Client, access: &Access, object: &str, user: &str) -> Outcome<Explained> {
-    // As S3's clients name it.
+    // Accept the `s3://` form that S3 clients use.
     let object = object.strip_prefix("s3://").unwrap_or(object);
     if object.split_once('/').is_none_or(|(bucket, key)| bucket.is_empty() || key.is_empty()) {
         return Err(format!("{object:?} is not BUCKET/KEY"));
@@ -239,12 +239,12 @@ async fn find(client: &Client, access: &Access, object: &str, user: &str) -> Out
     ask(client, access, &Method::GET, &format!("/{object}"), ("synod-explain", user)).await
 }
 
-/// The pair of one of the cluster's users.
+/// Fetches a cluster user's key pair.
 async fn of_user(client: &Client, access: &Access, user: &str) -> Outcome<Access> {
     ask(client, access, &Method::GET, "/", ("synod-key", user)).await
 }
 
-/// The first answer of a node.
+/// Sends a request to each storage node in turn, until one gives a definitive response.
 async fn ask<T: DeserializeOwned>(
     client: &Client,
     access: &Access,
@@ -255,7 +255,7 @@ async fn ask<T: DeserializeOwned>(
     ask_with(client, access, (method, path), what, &[]).await
 }
 
-/// The same for a request with a body.
+/// Like `ask`, but with a request body.
 pub(crate) async fn ask_with<T: DeserializeOwned>(
     client: &Client,
     access: &Access,
@@ -308,7 +308,7 @@ async fn ask_node(
     Ok((status, body.map_err(|e| e.to_string())?.to_bytes().to_vec()))
 }
 
-/// For people.
+/// Formats an object's details as text.
 fn words(object: &str, who: &str, found: &Explained) -> String {
     let mut out = format!(
         "{}: {} bytes, written {}, ETag {}\n",

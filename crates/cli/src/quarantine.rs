@@ -1,4 +1,4 @@
-//! `synod object quarantine`: decisions on files that no object refers to.
+//! `synod object quarantine`: lists, recovers and discards orphaned blob files.
 
 use crate::Outcome;
 use crate::client::table::print;
@@ -197,7 +197,7 @@ async fn recover(
 /// An object's name, and its blobs in order or the reason why they are unknown.
 type Plan = (String, Outcome<Vec<BlobId>>);
 
-/// Chooses the blobs of the newest version of each object. `listed` is sorted by key and age.
+/// Selects the blobs of each object's newest version. `listed` is sorted by key and age.
 fn plan(listed: &[Quarantined]) -> Vec<Plan> {
     let mut objects: BTreeMap<_, Vec<&Quarantined>> = BTreeMap::new();
     for blob in listed {
@@ -221,7 +221,7 @@ fn newest_version(blobs: &[&Quarantined]) -> Outcome<Vec<BlobId>> {
         }
         return Ok(vec![newest.blob]);
     };
-    // A part that was sent again replaces the earlier one.
+    // A re-uploaded part replaces the earlier one.
     let parts: BTreeMap<u32, BlobId> = (blobs.iter())
         .filter_map(|blob| blob.upload.as_ref().map(|(id, number)| (id, *number, blob.blob)))
         .filter_map(|(id, number, blob)| (id == upload).then_some((number, blob)))

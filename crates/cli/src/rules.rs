@@ -1,4 +1,4 @@
-//! Files of rules and of their tests, on this machine; and the rules in this program.
+//! Checks local rule files and runs their unit tests.
 
 use crate::Outcome;
 use std::io::Read;
@@ -8,7 +8,7 @@ use synod_base::text_of;
 use synod_rules::unit::{TestFile, run};
 use synod_rules::{RuleFile, duplicates, modern_names};
 
-/// promtool's code for files that are right but doubtful.
+/// promtool's exit code for lint warnings.
 const DOUBTFUL: i32 = 3;
 
 fn read(path: &Path) -> Outcome<String> {
@@ -23,14 +23,14 @@ fn read(path: &Path) -> Outcome<String> {
     text_of(&bytes).map_err(|why| format!("{at}: {why}"))
 }
 
-/// A rule file; all that is wrong with it, a line each.
+/// Parses a rule file, returning one message per error on failure.
 fn rule_file(path: &Path) -> Result<RuleFile, Vec<String>> {
     let name = path.display();
     let text = read(path).map_err(|why| vec![why])?;
     RuleFile::parse(&text).map_err(|errors| errors.iter().map(|e| format!("{name}: {e}")).collect())
 }
 
-/// `synod rules check`.
+/// Runs `synod rules check`.
 pub fn check(paths: &[PathBuf], lint_fatal: bool) -> Outcome {
     let (mut wrong, mut doubtful) = (0, 0);
     for path in paths {
@@ -66,7 +66,7 @@ pub fn check(paths: &[PathBuf], lint_fatal: bool) -> Outcome {
     Ok(())
 }
 
-/// `synod rules test`.
+/// Runs `synod rules test`.
 pub fn test(paths: &[PathBuf]) -> Outcome {
     let mut failed = 0;
     for path in paths {

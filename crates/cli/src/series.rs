@@ -1,4 +1,4 @@
-//! `synod series`: a node's blocks of series, without a server.
+//! `synod series`: offline access to a node's time series blocks.
 
 use crate::Outcome;
 use clap::{Args, Subcommand};
@@ -27,7 +27,7 @@ enum What {
     },
 }
 
-/// `synod series`.
+/// Runs `synod series`.
 pub fn run(args: &SeriesArgs) -> Outcome {
     match &args.what {
         What::Unpack { dir, to } => unpack_all(dir, to),
@@ -36,7 +36,7 @@ pub fn run(args: &SeriesArgs) -> Outcome {
 
 fn unpack_all(dir: &Path, to: &Path) -> Outcome {
     let blocks = blocks_of(dir)?;
-    // Prometheus's tools want to find a log beside blocks; none is one without samples.
+    // Prometheus's tools expect a `wal` directory next to the blocks, even if it is empty.
     fs::create_dir_all(to.join("wal")).map_err(|e| format!("cannot make {}: {e}", to.display()))?;
     let mut went = 0;
     for block in &blocks {
@@ -45,7 +45,7 @@ fn unpack_all(dir: &Path, to: &Path) -> Outcome {
             Err(Fault::Io(e)) if e.kind() == ErrorKind::AlreadyExists => {
                 eprintln!("{}: {} has it already", block.display(), to.display());
             }
-            // Compacted, packed or dropped by the node.
+            // The node compacted, packed or dropped the block.
             Err(_) if !block.exists() => went += 1,
             Err(e) => return Err(format!("cannot unpack {}: {e}", block.display())),
         }
@@ -58,10 +58,10 @@ fn unpack_all(dir: &Path, to: &Path) -> Outcome {
     }
 }
 
-/// The folders of the blocks that are meant, the oldest first.
+/// Returns the block directories that `dir` refers to, oldest first.
 fn blocks_of(dir: &Path) -> Outcome<Vec<PathBuf>> {
     if dir.join("meta.json").exists() {
-        // Its name counts, also if it was given as `.`.
+        // The directory's real name matters, even if it was given as `.`.
         let whole = dir.canonicalize().map_err(|e| format!("{}: {e}", dir.display()))?;
         return Ok(vec![whole]);
     }

@@ -54,7 +54,7 @@ pub struct SimArgs {
     to: Option<u64>,
 }
 
-/// Runs of the shrinker at most.
+/// Maximum number of runs spent shrinking a failing scenario.
 const SHRINK_RUNS: usize = 200;
 
 impl SimArgs {
@@ -72,7 +72,7 @@ impl SimArgs {
         }
     }
 
-    /// Runs it.
+    /// Runs the command.
     pub fn run(self) -> Outcome {
         if !(1..=9).contains(&self.nodes) || self.clients == 0 {
             return Err("--nodes must be from 1 to 9, --clients at least 1".into());
@@ -142,8 +142,7 @@ impl SimArgs {
     }
 }
 
-/// What the runs came to. The time that they took goes to standard error: the rest is the same
-/// each time.
+/// Prints the totals. The elapsed time goes to stderr, so that stdout is deterministic.
 fn summary(r: &Report, seeds: u64, begun: Instant) {
     let took = begun.elapsed().as_secs_f64();
     eprintln!("took {took:.2} s: {:.0} x", r.ms as f64 / 1e3 / took);

@@ -1,9 +1,9 @@
-//! `synod snapshot`: save a running cluster's state, look at it, restore it.
+//! `synod snapshot`: saves, inspects and restores a cluster's state.
 //!
-//! A file is what the Snapshot call streams: the export format, zeros up to a
-//! multiple of 512 bytes less eight, the format's length (u64, little-endian),
-//! and the SHA-256 of all before. A restore never rewinds what clients have seen:
-//! the revision moves up and the past counts as compacted. Files of etcd's are read, too.
+//! A snapshot file is the stream of the Snapshot call: the export data, zero padding to eight bytes
+//! short of a multiple of 512, the data's length (u64, little-endian), and the SHA-256 of
+//! everything before it. A restore never rewinds what clients have seen: the revision is bumped and
+//! the history is marked compacted. etcd snapshots can be read too.
 
 use crate::Outcome;
 use crate::bbolt::Bbolt;
@@ -29,7 +29,7 @@ use synod_mvcc::{SnapshotHead, SnapshotReader, Space};
 use synod_server::settings::Settings;
 use synod_services::Error as Refusal;
 
-/// How long is waited for the names of other cells.
+/// Timeout for listing the other cells.
 const TOLD_WITHIN: Duration = Duration::from_secs(1);
 
 /// Arguments of `synod snapshot`.
@@ -120,12 +120,12 @@ pub(crate) struct NewNode {
     protocol: Protocol,
 }
 
-/// What a file was found to hold.
+/// Summary of a snapshot file.
 struct Held {
     head: SnapshotHead,
     keys: u64,
     bytes: u64,
-    /// In hexadecimal digits, as it stands at the file's end.
+    /// The checksum at the end of the file, in hex.
     sha256: String,
 }
 
@@ -143,7 +143,7 @@ impl Held {
     }
 }
 
-/// `synod snapshot`.
+/// Runs `synod snapshot`.
 pub fn run(args: SnapshotArgs) -> Outcome {
     match args.what {
         What::Save { file, cell, connect } => {
@@ -206,7 +206,7 @@ fn status(held: &Held, output: Format) {
     }
 }
 
-/// The file while it is not whole: nobody else's, and gone unless it becomes the real one.
+/// A uniquely named temporary file, deleted on drop unless it has been renamed.
 pub(crate) struct Part(PathBuf);
 
 impl Part {
@@ -216,7 +216,7 @@ impl Part {
 
     pub(crate) fn beside(path: &Path) -> Outcome<Part> {
         let name = path.file_name().ok_or_else(|| format!("{}: no file", path.display()))?;
-        // In containers all processes may have the same number.
+        // Use a random suffix, because PIDs are not unique across containers.
         let life = RandomState::new().hash_one(name);
         let part = format!(".{}.{life:016x}.part", name.to_string_lossy());
         let part = path.with_file_name(part);
@@ -231,7 +231,7 @@ impl Drop for Part {
     }
 }
 
-/// Writes a server's snapshot to what is to become `path`; gives its bytes.
+/// Downloads a snapshot to `part`, the temporary file for `path`, and returns its size.
 pub(crate) async fn download(
     server: &Connection,
     wanted: tonic::Request<pb::SnapshotRequest>,
@@ -268,7 +268,7 @@ async fn save(path: &Path, cell: &InCell, connect: &Connect) -> Outcome {
     let held = read(&part.0, |_| Ok(())).map_err(|why| named(path, &why))?;
     std::fs::rename(&part.0, path).map_err(io)?;
     let mut cells = CellsClient::new(channel);
-    // Without a quorum nobody says.
+    // Listing cells needs a quorum, so it may time out.
     let listed = tokio::time::timeout(TOLD_WITHIN, cells.list(v1::CellListRequest {}));
     if !cell.is_named()
         && let Ok(Ok(all)) = listed.await
@@ -297,13 +297,13 @@ fn bad(why: &str) -> String {
     format!("not a whole snapshot: {why}")
 }
 
-/// Checks the file and hands on what it holds. The error does not name the file: it may stand for
-/// another one yet.
+/// Verifies the file and passes its records to `take`. Errors omit the path, which may be that of a
+/// temporary file.
 fn read(path: &Path, mut take: impl FnMut(Pairs) -> Outcome) -> Outcome<Held> {
     let io = |e: std::io::Error| e.to_string();
     let bytes = std::fs::metadata(path).map_err(io)?.len();
     if is_etcds(path).map_err(io)? {
-        // A copy of the database itself has no hash behind it.
+        // A raw copy of the database has no trailing checksum.
         let sha256 = if bytes % 512 == 32 { check_sum(path, bytes)?.1 } else { String::new() };
         let (head, keys) = crate::etcd_snapshot::read(&Bbolt::open(path)?, take)?;
         return Ok(Held { head, keys, bytes, sha256 });
@@ -329,7 +329,7 @@ fn read(path: &Path, mut take: impl FnMut(Pairs) -> Outcome) -> Outcome<Held> {
     Ok(Held { head, keys, bytes, sha256 })
 }
 
-/// Opens what an etcd has sent, if it is whole.
+/// Opens a snapshot downloaded from etcd, after verifying its checksum.
 pub(crate) fn open_etcds(path: &Path) -> Outcome<Bbolt> {
     let bytes = std::fs::metadata(path).map_err(|e| e.to_string())?.len();
     if bytes % 512 != 32 {
@@ -339,16 +339,15 @@ pub(crate) fn open_etcds(path: &Path) -> Outcome<Bbolt> {
     Bbolt::open(path)
 }
 
-/// Whether it is a file of bbolt, etcd's database. The first of its pages that describe
-/// the whole has this number behind the head of 16 bytes that every page has.
+/// Returns whether the file is a bbolt (etcd) database, by checking the magic number after the
+/// first page's 16-byte header.
 fn is_etcds(path: &Path) -> std::io::Result<bool> {
     let mut begin = Vec::new();
     File::open(path)?.take(20).read_to_end(&mut begin)?;
     Ok(begin.get(16..) == Some(&crate::bbolt::MAGIC.to_le_bytes()[..]))
 }
 
-/// Compares the file's hash with the one at its end; gives the length that is stated
-/// before that, and the hash.
+/// Verifies the trailing checksum. Returns the data length stored before it, and the checksum.
 fn check_sum(path: &Path, bytes: u64) -> Outcome<(u64, String)> {
     let io = |e: std::io::Error| e.to_string();
     let mut file = File::open(path).map_err(io)?;
@@ -377,7 +376,7 @@ fn check_sum(path: &Path, bytes: u64) -> Outcome<(u64, String)> {
 
 fn restore(args: &RestoreArgs) -> Outcome {
     let wrong = |why: String| named(&args.file, &why);
-    // Nothing is made for a file that is none. What else is wrong shows before the directory counts.
+    // Validate before creating anything. Other errors surface before the directory is finalized.
     if !is_etcds(&args.file).map_err(|e| wrong(e.to_string()))? {
         read(&args.file, |_| Ok(())).map_err(wrong)?;
     }
@@ -394,7 +393,7 @@ fn restore(args: &RestoreArgs) -> Outcome {
     let fill = |name: &str, cell: &mut RestoreTarget| {
         let held = read(files[name], |pairs| cell.put(pairs).map_err(|e| e.to_string()));
         let held = held.map_err(|why| StartError(named(files[name], &why)))?;
-        // Members that were given different files must not form one cell.
+        // Members restored from different files must not form one cell.
         let mark = held.sha256.get(..16).and_then(|digits| u64::from_str_radix(digits, 16).ok());
         cell.tell_apart(mark.unwrap_or(held.bytes));
         Ok(())
@@ -406,7 +405,7 @@ fn restore(args: &RestoreArgs) -> Outcome {
 }
 
 impl NewNode {
-    /// What is not given is as `synod server` has it.
+    /// Returns the node's settings, with the same defaults as `synod server`.
     fn settings(&self) -> Settings {
         let mut settings = Settings { name: self.name.clone(), ..Settings::default() };
         settings.data_dir = self.data_dir.clone().unwrap_or_default();
@@ -415,7 +414,7 @@ impl NewNode {
         settings
     }
 
-    /// Begins its data directory.
+    /// Starts creating the data directory.
     pub(crate) fn begin(&self) -> Outcome<RestoreTarget> {
         let Settings { name, data_dir, initial_cluster, .. } = &self.settings();
         let members = synod_server::settings::members(initial_cluster)?;
@@ -423,7 +422,7 @@ impl NewNode {
             .map_err(|e| e.to_string())
     }
 
-    /// Completes that, and says how the node is started.
+    /// Finalizes the data directory and prints how to start the node.
     pub(crate) fn finish(
         &self,
         target: RestoreTarget,

@@ -1,13 +1,15 @@
-//! `synod takeover`: a data directory that follows a running etcd, and the switch to it.
+//! `synod takeover`: replicates a running etcd into a data directory, then cuts over to it.
 //!
-//! Each member of the new cluster makes its own copy: from a snapshot, then by a watch over all keys. The
-//! switch raises an alarm, with which etcd refuses every change of keys and leases, and so has a last revision.
+//! Each member of the new cluster builds its own copy from a snapshot and a watch on all keys. The
+//! switch raises an alarm that makes etcd reject all changes to keys and leases, which fixes its
+//! final revision.
 //!
 //! **Invariants**
-//! - A copy counts as a node's only when it has that revision.
-//! - A copy with leases counts as a node's only when etcd has stopped, since the alarm does not stop renewals.
-//! - What it holds depends on etcd's last state alone, not on when it began. Copies that differ all the same
-//!   belong to different clusters, and refuse each other.
+//! - A copy becomes a usable data directory only once it has that revision.
+//! - A copy with leases becomes usable only once etcd has stopped, because the alarm does not stop
+//!   renewals.
+//! - A copy's contents depend only on etcd's final state, not on when copying began. Copies that
+//!   differ anyway belong to different clusters and reject each other.
 
 mod shutdown;
 mod switch;
@@ -32,12 +34,12 @@ use synod_mvcc::{Import, Users};
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
 
-/// The alarm names this member, which no cluster has: "synod" in ASCII.
+/// The member ID in the switch's alarm: "synod" in ASCII, which no real member has.
 const SWITCHED: u64 = 0x73_796e_6f64;
-/// Between two looks whether etcd was switched.
+/// Polling interval for detecting the switch.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 const CONNECT_AGAIN: Duration = Duration::from_secs(1);
-/// Leases that etcd is asked about at a time.
+/// Number of leases queried concurrently.
 const LEASES_AT_ONCE: usize = 64;
 
 /// Arguments of `synod takeover`.
@@ -57,7 +59,7 @@ enum What {
     Switch,
 }
 
-/// `synod takeover`.
+/// Runs `synod takeover`.
 pub fn run(TakeoverArgs { what, connect }: TakeoverArgs) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|e| format!("cannot start a runtime: {e}"))?.block_on(async {
@@ -76,7 +78,7 @@ pub fn run(TakeoverArgs { what, connect }: TakeoverArgs) -> Outcome {
     })
 }
 
-/// The first member that has a quorum.
+/// Connects to the first member that has a quorum.
 async fn open(connect: &Connect) -> Outcome<Connection> {
     let mut failed = Vec::new();
     for address in &connect.endpoints {
@@ -105,7 +107,7 @@ async fn log_in(connect: &Connect, address: &str) -> Outcome<Connection> {
     last_revision(connect, &etcd).await.map(|_| etcd)
 }
 
-/// Sends a request about the switch's alarm. Returns etcd's revision if the answer lists that alarm.
+/// Sends a request for the switch's alarm. Returns etcd's revision if the response lists it.
 async fn alarm(connect: &Connect, etcd: &Connection, action: AlarmAction) -> Outcome<Option<i64>> {
     let corrupt = pb::AlarmType::Corrupt.into();
     let request = pb::AlarmRequest { action: action.into(), member_id: SWITCHED, alarm: corrupt };
@@ -114,13 +116,13 @@ async fn alarm(connect: &Connect, etcd: &Connection, action: AlarmAction) -> Out
     Ok(found.header.filter(|_| is_switched).map(|header| header.revision))
 }
 
-/// etcd's last revision, if it was switched. All members agree on the question, too: so the one that
-/// answers has applied all that came before the alarm.
+/// Returns etcd's final revision if it has been switched. This request also goes through consensus,
+/// so the responding member has applied everything before the alarm.
 async fn last_revision(connect: &Connect, etcd: &Connection) -> Outcome<Option<i64>> {
     alarm(connect, etcd, AlarmAction::Get).await
 }
 
-/// Changes with every change of users and roles.
+/// Returns a value that changes whenever users or roles change.
 async fn users_mark(connect: &Connect, etcd: &Connection) -> Outcome<(bool, u64)> {
     let mut auth = AuthClient::new(etcd.clone());
     let status = connect.call(auth.auth_status(pb::AuthStatusRequest {})).await;
@@ -128,14 +130,14 @@ async fn users_mark(connect: &Connect, etcd: &Connection) -> Outcome<(bool, u64)
     Ok((status.enabled, status.auth_revision))
 }
 
-/// Why following stops.
+/// The reason replication stopped.
 enum Stop {
-    /// Another connection may help.
+    /// A transient error; reconnecting may help.
     Lost(String),
     Failed(String),
 }
 
-/// The copy, as far as it has come.
+/// The state of the copy in progress.
 struct Follower<'c> {
     connect: &'c Connect,
     target: RestoreTarget,
@@ -173,7 +175,7 @@ async fn follow(node: &NewNode, connect: &Connect, mut etcd: Connection) -> Outc
     let mut pairs: Vec<_> =
         leases.iter().flat_map(|&(id, ttl)| import.lease(id, ttl, ttl)).collect();
     pairs.extend(import.finish(revision, &users));
-    // Revision, size, leases and users stand in these.
+    // These records include the revision, size, leases and users.
     let all: Vec<&[u8]> = pairs.iter().flat_map(|(_, key, value)| [&key[..], &value[..]]).collect();
     target.tell_apart(synod_base::hash64(&all));
     target.put(pairs).map_err(|e| e.to_string())?;
@@ -184,7 +186,7 @@ async fn follow(node: &NewNode, connect: &Connect, mut etcd: Connection) -> Outc
 }
 
 impl Follower<'_> {
-    /// Only a snapshot has the hashes of passwords.
+    /// Downloads a snapshot, the only source of password hashes.
     async fn snapshot(&self, etcd: &Connection) -> Outcome<(Part, Bbolt)> {
         let path = self.target.scratch().join("etcd.db");
         let part = Part::beside(&path)?;
@@ -193,7 +195,7 @@ impl Follower<'_> {
         Ok((part, file))
     }
 
-    /// Takes etcd's changes up to its last one; gives its leases then, with their times to live.
+    /// Applies etcd's changes up to the final revision, then returns its leases and their TTLs.
     async fn until_switched(&mut self, etcd: &Connection) -> Result<Vec<(i64, i64)>, Stop> {
         let lost = |e: tonic::Status| Stop::Lost(words(&e));
         let (key, range_end) = ("\0".into(), "\0".into());
@@ -238,7 +240,7 @@ impl Follower<'_> {
         if told.canceled {
             return Err(Stop::Lost(format!("etcd ended the watch: {}", told.cancel_reason)));
         }
-        // A message has whole revisions.
+        // A watch response never splits a revision.
         let mut sub = 0;
         for event in told.events {
             let is_deleted = event.r#type() == mvccpb::event::EventType::Delete;
@@ -251,7 +253,7 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Follows the users; gives the leases if etcd was switched and all of its keys are here.
+    /// Syncs the users. Returns the leases if etcd is switched and the copy has caught up.
     async fn look(&mut self, etcd: &Connection) -> Result<Option<Vec<(i64, i64)>>, Stop> {
         let last = last_revision(self.connect, etcd).await.map_err(Stop::Lost)?;
         let mark = users_mark(self.connect, etcd).await.map_err(Stop::Lost)?;
@@ -267,7 +269,7 @@ impl Follower<'_> {
         }
         let leases = leases(self.connect, etcd).await.map_err(Stop::Lost)?;
         let ((revision, keys), copied) = (self.present(etcd).await?, self.import.pairs());
-        // Somebody may have disarmed the alarm meanwhile.
+        // The alarm may have been disarmed in the meantime.
         if revision != self.revision || last_revision(self.connect, etcd).await != Ok(last) {
             return Ok(None);
         }
@@ -278,7 +280,7 @@ impl Follower<'_> {
         Ok(Some(leases))
     }
 
-    /// etcd's revision, and how many keys it has.
+    /// Returns etcd's revision and key count.
     async fn present(&self, etcd: &Connection) -> Result<(i64, u64), Stop> {
         let (key, range_end) = ("\0".into(), "\0".into());
         let all = pb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
@@ -288,7 +290,7 @@ impl Follower<'_> {
     }
 }
 
-/// Each with the time that it was granted for: as after a change of etcd's leader, it has all of that again.
+/// Returns each lease with its granted TTL, which restarts as after an etcd leader change.
 async fn leases(connect: &Connect, etcd: &Connection) -> Outcome<Vec<(i64, i64)>> {
     let mut client = LeaseClient::new(etcd.clone()).max_decoding_message_size(usize::MAX);
     let listed = connect.call(client.lease_leases(pb::LeaseLeasesRequest {})).await?.leases;

@@ -1,4 +1,4 @@
-//! `synod up`: a whole cluster on this machine, each node a process.
+//! `synod up`: runs a local cluster with one process per node.
 
 use crate::{Outcome, object};
 use clap::Args;
@@ -14,17 +14,17 @@ use synod_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Ports of one node are this far from those of the one before.
+/// Port offset between the first node and the second.
 const PORT_STEP: u16 = 20_000;
-/// Where the fourth node's ports begin: further steps would pass 65535.
+/// The first node's ports. The fourth node wraps around to these plus 100, to stay below 65536.
 const CLIENT_PORT: u16 = 2_379;
 const HTTP_PORT: u16 = 7_070;
 const S3_PORT: u16 = 9_000;
 const ZOOKEEPER_PORT: u16 = 2_181;
-/// The first node makes the keys to objects when there is a leader.
+/// Timeout for the S3 keys, which the first node creates once there is a leader.
 const KEYS_WITHIN: Duration = Duration::from_secs(5);
 const NODES_MAX: usize = 9;
-/// In the data directory: by how much the ports were moved. The members know each other there.
+/// File in the data directory that stores the port offset, since member addresses depend on it.
 const OFFSET_FILE: &str = "port-offset";
 const READY_WITHIN: Duration = Duration::from_secs(60);
 
@@ -64,14 +64,14 @@ struct Node {
     client: u16,
     peer: u16,
     http: u16,
-    /// Where its objects are, if it is to have any.
+    /// The S3 port, if object storage is enabled.
     s3: Option<u16>,
-    /// Where ZooKeeper's clients reach it, if that is free.
+    /// The ZooKeeper client port, if it is free.
     zookeeper: Option<u16>,
     dir: PathBuf,
 }
 
-/// `synod up`.
+/// Runs `synod up`.
 pub fn run(args: UpArgs) -> Outcome {
     if args.nodes == 0 || args.nodes > NODES_MAX {
         return Err(format!("--nodes is 1 to {NODES_MAX}"));
@@ -96,8 +96,7 @@ pub fn run(args: UpArgs) -> Outcome {
     runtime.block_on(supervise(&args, &nodes, door, no_objects, &zookeeper))
 }
 
-/// Why the nodes have no objects, if so: another program is on one of the ports, or the settings
-/// say where they are.
+/// Returns why the default S3 ports are not used: one is taken, or the settings override them.
 fn no_objects(args: &UpArgs, nodes: &[Node]) -> Option<String> {
     if args.settings.iter().any(|setting| setting.starts_with("--listen-s3-urls")) {
         return Some("where the settings say".into());
@@ -108,7 +107,7 @@ fn no_objects(args: &UpArgs, nodes: &[Node]) -> Option<String> {
     })
 }
 
-/// Leaves out the ports that other programs have. What is told of the others, and of these.
+/// Disables ZooKeeper ports that are in use, and returns the text for the banner.
 fn zookeeper(args: &UpArgs, nodes: &mut [Node]) -> String {
     if args.settings.iter().any(|setting| setting.starts_with("--listen-zookeeper-urls")) {
         nodes.iter_mut().for_each(|node| node.zookeeper = None);
@@ -129,7 +128,7 @@ fn zookeeper(args: &UpArgs, nodes: &mut [Node]) -> String {
     free.join("  ")
 }
 
-/// By how much the ports are moved: as it is said, or as it was when the data were made.
+/// Returns the port offset from the flag, or the one the data directory was created with.
 fn port_offset(args: &UpArgs) -> Outcome<u16> {
     let kept = std::fs::read_to_string(args.data_dir.join(OFFSET_FILE)).unwrap_or_default();
     let kept = kept.trim().parse().unwrap_or(0);
@@ -145,14 +144,14 @@ fn port_offset(args: &UpArgs) -> Outcome<u16> {
     }
 }
 
-/// Where a node has its data.
+/// Returns a node's data directory.
 fn dir(i: usize, data_dir: &Path) -> PathBuf {
     data_dir.join(format!("n{}", i + 1))
 }
 
 fn node(i: usize, data_dir: &Path, offset: u16) -> Node {
     let name = format!("n{}", i + 1);
-    // Three to a column: 2379, 22379, 32379, then 2479, 22479, 32479, ...
+    // Ports in groups of three: 2379, 22379, 32379, then 2479, 22479, 32479, ...
     let (row, column) = ((i / 3) as u16 * 100 + offset, (i % 3) as u16);
     let step = if column == 0 { 0 } else { PORT_STEP + (column - 1) * 10_000 };
     Node {
@@ -182,32 +181,32 @@ fn check_ports(nodes: &[Node]) -> Outcome {
     Ok(())
 }
 
-/// Whether there is a proxy beside the nodes.
+/// Whether a proxy runs alongside the nodes.
 enum Proxy {
-    /// It listens there.
+    /// The proxy listens on these addresses.
     At(Ports),
-    /// There is none, for this reason.
+    /// The proxy cannot start, for this reason.
     Shut(String),
     Unwanted,
 }
 
-/// Where a proxy is.
+/// The proxy's listen addresses.
 struct Ports {
-    /// For clients of services.
+    /// The address for service traffic.
     listen: String,
-    /// Its pages, and DNS, if these ports are free.
+    /// The status page and DNS addresses, if their ports are free.
     pages: Option<String>,
     dns: Option<String>,
 }
 
-/// A default address with its port moved.
+/// Adds the offset to a default address's port.
 fn moved(address: &str, offset: u16) -> String {
     let parts =
         address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
     parts.map_or(address.to_owned(), |(host, port)| format!("{host}:{}", port + offset))
 }
 
-/// Only who has asked for a proxy cannot do without.
+/// Chooses the proxy's addresses. A busy port is an error only if `--proxy` was given.
 fn door(wanted: Option<&str>, offset: u16) -> Outcome<Proxy> {
     let address = wanted.map_or_else(|| moved(synod_server::PROXY_LISTEN, offset), str::to_owned);
     if address == "off" {
@@ -231,7 +230,7 @@ fn door(wanted: Option<&str>, offset: u16) -> Outcome<Proxy> {
 
 fn prepare_dirs(args: &UpArgs, nodes: &[Node]) -> Outcome {
     if args.fresh && args.data_dir.exists() {
-        // Only what nodes left: the directory may have been named by mistake.
+        // Remove only node directories, in case `--data-dir` was mistyped.
         for i in 0..NODES_MAX {
             let dir = dir(i, &args.data_dir);
             if dir.join("LOCK").exists() {
@@ -264,7 +263,7 @@ fn prepare_dirs(args: &UpArgs, nodes: &[Node]) -> Outcome {
     Ok(())
 }
 
-/// What `synod` is given to run a node.
+/// Returns the arguments for starting a node.
 fn server_args(node: &Node, nodes: &[Node], args: &UpArgs) -> Vec<String> {
     let members: Vec<_> =
         nodes.iter().map(|n| format!("{}=http://127.0.0.1:{}", n.name, n.peer)).collect();
@@ -295,7 +294,7 @@ fn start(node: &Node, nodes: &[Node], args: &UpArgs) -> Outcome<Child> {
         .map_err(|e| format!("cannot start {}: {e}", node.name))
 }
 
-/// What `synod` is given to run the proxy.
+/// Returns the arguments for starting the proxy.
 fn proxy_args(args: &UpArgs, ports: &Ports, nodes: &[Node]) -> Vec<String> {
     let members: Vec<_> = nodes.iter().map(|n| format!("127.0.0.1:{}", n.client)).collect();
     let registered = args.data_dir.join("registered").display().to_string();
@@ -312,7 +311,7 @@ fn proxy_log(args: &UpArgs) -> PathBuf {
     args.data_dir.join("proxy.log")
 }
 
-/// Starts this program, which ends with this process.
+/// Spawns this binary as a child that exits when this process does.
 fn spawn(args: &[String], log: &Path) -> Outcome<Child> {
     let program = std::env::current_exe().map_err(|e| format!("cannot find this program: {e}"))?;
     let log = File::options()
@@ -327,13 +326,13 @@ fn spawn(args: &[String], log: &Path) -> Outcome<Child> {
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(log)
-        // Ctrl-C reaches the whole group; the nodes are stopped one by one.
+        // Use a separate process group, so that Ctrl-C does not reach the nodes directly.
         .process_group(0)
         .kill_on_drop(true);
     command.spawn().map_err(|e| e.to_string())
 }
 
-/// Where objects are, and the keys to them.
+/// Returns the banner lines with the S3 URLs and credentials.
 async fn objects(nodes: &[Node]) -> Vec<String> {
     let ports: Vec<u16> = nodes.iter().filter_map(|node| node.s3).collect();
     if ports.is_empty() {
@@ -365,7 +364,7 @@ async fn supervise(
     let begun = Instant::now();
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
     let mut terminate = signal(SignalKind::terminate()).map_err(|e| e.to_string())?;
-    // The terminal was closed.
+    // SIGHUP means the terminal was closed.
     let mut hangup = signal(SignalKind::hangup()).map_err(|e| e.to_string())?;
     let mut children = Vec::new();
     for node in nodes {
@@ -418,8 +417,8 @@ async fn supervise(
     Ok(())
 }
 
-/// A node that ends by itself (or is killed for practice) is told, not mourned:
-/// the others go on.
+/// Reports nodes that exited or were killed, for example as a failure drill. The other nodes keep
+/// running.
 fn tell_ended(args: &UpArgs, nodes: &[Node], children: &mut [Child], told: &mut [bool]) {
     for ((node, child), told) in nodes.iter().zip(children).zip(told) {
         if let (false, Ok(Some(status))) = (*told, child.try_wait()) {
@@ -436,7 +435,7 @@ fn again(args: &[String]) -> String {
 }
 
 fn last_words(name: &str, log: &Path, status: &std::process::ExitStatus) -> String {
-    // One that was killed had nothing to say.
+    // A node killed by a signal logged no reason.
     let said = match status.code() {
         Some(_) => why(&std::fs::read_to_string(log).unwrap_or_default(), 3),
         None => String::new(),
@@ -444,8 +443,7 @@ fn last_words(name: &str, log: &Path, status: &std::process::ExitStatus) -> Stri
     format!("{name} has ended ({status}):\n{said}  (its log: {})", log.display())
 }
 
-/// The lines of a log that say why it ends: from the last that names an error, or the very
-/// last ones.
+/// Returns the log lines that explain an exit: from the last error on, or else the last lines.
 fn why(log: &str, count: usize) -> String {
     let lines: Vec<&str> = log.lines().filter(|l| !l.trim().is_empty()).collect();
     let names =
@@ -454,8 +452,8 @@ fn why(log: &str, count: usize) -> String {
     lines[from..].iter().take(count).map(|l| format!("  {l}\n")).collect()
 }
 
-/// Until every node that runs answers and knows a leader. A minority may have ended: a
-/// damaged member is no reason to be without the others.
+/// Waits until every running node knows a leader. A minority may have exited, so that one damaged
+/// member does not block the rest.
 async fn wait_ready(nodes: &[Node], children: &mut [Child]) -> Outcome {
     let begun = Instant::now();
     let mut ready = vec![false; nodes.len()];
@@ -533,7 +531,7 @@ fn banner(
     let words = ["put greeting hello", "watch greeting --from 1", "status"];
     let mut hints: Vec<String> = words.iter().map(|words| format!("{synod} {words}")).collect();
     if nodes[0].client != CLIENT_PORT {
-        // Commands would ask the usual ports.
+        // Commands would otherwise use the default ports.
         let endpoints = list(|n| n.client).replace("  ", ",");
         hints.insert(0, format!("export SYNOD_ENDPOINTS={endpoints}"));
     }
@@ -543,12 +541,12 @@ fn banner(
     say("Ctrl-C stops them; the data stay.");
 }
 
-/// To whoever reads: the nodes go on without.
+/// Prints a line, ignoring errors so that the nodes survive a closed stdout.
 fn say(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
-/// What a shell takes for this program: its name if that is how it is found, else its path.
+/// Returns `synod` if `PATH` resolves that to this binary, or else the quoted path.
 fn this_program() -> String {
     let Ok(program) = std::env::current_exe() else { return "synod".into() };
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -559,7 +557,7 @@ fn this_program() -> String {
     }
 }
 
-/// As a shell takes it for one word.
+/// Quotes a string as one shell word.
 pub(crate) fn quoted(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+".contains(c);
     match !word.is_empty() && word.chars().all(plain) {

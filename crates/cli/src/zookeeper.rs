@@ -1,5 +1,5 @@
-//! The tree of a running ZooKeeper, read as its clients read it, as records of Synod's: data, ACLs and
-//! all numbers. Ephemeral nodes stay with their sessions.
+//! Reads a running ZooKeeper's tree over the client protocol and converts it to Synod records,
+//! including data, ACLs and stats. Ephemeral znodes are skipped.
 
 mod unwritable;
 
@@ -20,12 +20,12 @@ use unwritable::AclMap;
 
 type Outcome<T = ()> = Result<T, String>;
 
-/// Nodes that are asked for at once.
+/// Number of znodes requested per batch.
 const AT_ONCE: usize = 200;
-/// Bytes of the longest answer.
+/// Maximum response size in bytes.
 const ANSWER_MAX: usize = 256 << 20;
 const WITHIN: Duration = Duration::from_secs(30);
-/// What tells where its servers are. Clients would go back to them.
+/// The znode that lists ZooKeeper's servers. It is emptied so that clients do not go back.
 const CONFIG: &str = "/zookeeper/config";
 
 const EXISTS: i32 = 3;
@@ -37,14 +37,14 @@ const CLOSE: i32 = -11;
 const NO_NODE: i32 = -101;
 const NO_AUTH: i32 = -102;
 
-/// A session with a ZooKeeper.
+/// A ZooKeeper client session.
 struct Source {
     stream: TcpStream,
-    /// The newest transaction that it told of.
+    /// The highest zxid seen in a response.
     newest: i64,
 }
 
-/// What it knows of a node.
+/// A znode read from the source.
 struct Found {
     path: Bytes,
     data: Option<Bytes>,
@@ -141,7 +141,7 @@ impl Source {
         self.send(&request)
     }
 
-    /// Answers come in the order of what was asked.
+    /// Reads the next response. Responses arrive in request order.
     fn answer(&mut self) -> Outcome<Result<Reader, i32>> {
         let mut r = Reader(self.receive()?);
         let mut head = || Ok((r.int()?, r.long()?, r.int()?));
@@ -150,7 +150,7 @@ impl Source {
         Ok(if error == 0 { Ok(r) } else { Err(error) })
     }
 
-    /// A node and the names of its children; none if it is gone.
+    /// Reads a znode and its children's names. Returns `None` if it has been deleted.
     fn found(&mut self, path: &Bytes) -> Outcome<Option<(Found, Vec<Bytes>)>> {
         let answers = [self.answer()?, self.answer()?, self.answer()?];
         let shown = String::from_utf8_lossy(path);
@@ -171,7 +171,7 @@ impl Source {
             Ok((Found { path: path.clone(), data, stat, acl }, names))
         };
         let (found, names) = read().map_err(malformed)?;
-        // The hash is shown to nobody else.
+        // ZooKeeper masks digest hashes for clients without admin permission.
         let is_hidden =
             |entry: &AclEntry| entry.to.scheme == "digest" && entry.to.id.ends_with(b":x");
         if found.acl.0.iter().any(is_hidden) { Err(closed()) } else { Ok(Some((found, names))) }
@@ -198,7 +198,7 @@ impl Source {
         Ok(all)
     }
 
-    /// Each node was as it was found at the moment between both looks, if it still is.
+    /// Checks that no znode has changed, which proves that the tree is a consistent snapshot.
     fn look_again(&mut self, all: &[Found]) -> Outcome {
         for some in all.chunks(AT_ONCE) {
             for found in some {
@@ -223,24 +223,24 @@ fn put_path(out: &mut BytesMut, path: &[u8]) {
     out.put_u8(0);
 }
 
-/// A tree that was read.
+/// An imported tree.
 pub struct Tree {
-    /// It, as a state.
+    /// The tree as key-value state.
     pub state: Arc<Published<<MemStore as Store>::View>>,
-    /// How many nodes are in it.
+    /// Number of imported znodes.
     pub nodes: usize,
-    /// How many ephemeral ones are not.
+    /// Number of skipped ephemeral znodes.
     pub left_out: usize,
 }
 
-/// Reads the tree of the ZooKeeper that listens there; `auth` are names with passwords, and
-/// `map_acl` the values of `--map-acl`. Warns of each node that clients could not write at Synod.
+/// Reads the tree of the ZooKeeper at `address`. `auth` holds `NAME:PASSWORD` pairs, and `map_acl`
+/// the values of `--map-acl`. Warns about znodes that clients could not write in Synod.
 pub fn read(address: &str, auth: &[String], map_acl: &[String]) -> Outcome<Tree> {
     let acl_map = AclMap::parse(map_acl)?;
     let mut source = Source::open(address, auth)?;
     let mut all = source.tree()?;
     source.look_again(&all)?;
-    // It would end by itself.
+    // If this fails, the session expires.
     let _ = source.ask(CLOSE, |_| {});
     let mut ephemeral: HashMap<Bytes, i32> = HashMap::new();
     let found = all.len();
@@ -254,12 +254,12 @@ pub fn read(address: &str, auth: &[String], map_acl: &[String]) -> Outcome<Tree>
     });
     let store = |e: synod_mvcc::StoreError| e.to_string();
     let (mut import, mut kept) = (Import::default(), MemStore::new());
-    // Tells apart the writes of one revision.
+    // Sub-revision counters, to distinguish writes within one revision.
     let mut written: HashMap<i64, u32> = HashMap::new();
     kept.stage_begin().map_err(store)?;
     let nodes = all.len();
     for Found { path, data, mut stat, acl } in all {
-        // As if they had been deleted.
+        // Adjust the stat as if the ephemeral children had been deleted.
         let gone = ephemeral.get(&path).copied().unwrap_or_default();
         stat.children -= gone;
         stat.cversion = stat.cversion.wrapping_add(gone);

@@ -1,4 +1,4 @@
-//! `synod alarm`: what makes a cluster refuse requests until somebody has looked.
+//! `synod alarm`: lists and clears the alarms that make a cluster reject requests.
 
 use super::{Connect, InCell, table};
 use crate::Outcome;

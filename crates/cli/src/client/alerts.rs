@@ -1,4 +1,4 @@
-//! What a node's rules say: its alerts, its rules, and files of them.
+//! `synod alerts` and `synod rules`: alerts, a node's rules, and rule files.
 
 use super::query::{ask, word};
 use super::{Connect, table};
@@ -10,9 +10,9 @@ use std::time::SystemTime;
 use synod_agent::{line, printable};
 use synod_promql::duration_text;
 
-/// Columns before the lines that say what to do.
+/// Indentation of an alert's description, in columns.
 const INDENT: usize = 4;
-/// Labels that every alert has, or that its row shows elsewhere.
+/// Labels that have their own column.
 const SHOWN: [&str; 2] = ["alertname", "severity"];
 
 /// Arguments of `synod alerts`.
@@ -54,7 +54,7 @@ enum RulesCommand {
     Shipped,
 }
 
-/// How long ago a time was, roughly.
+/// Formats the approximate time elapsed since an RFC 3339 timestamp.
 fn ago(time: &str) -> String {
     let at = humantime::parse_rfc3339(time).ok();
     let since = at.and_then(|at| SystemTime::now().duration_since(at).ok());
@@ -82,7 +82,7 @@ impl AlertsArgs {
     }
 }
 
-/// How urgent an alert is, by the words that people use for it.
+/// Ranks common severity names; 0 is the most urgent.
 pub(super) fn urgency(severity: &str) -> u8 {
     match severity {
         "critical" | "page" | "emergency" => 0,
@@ -92,7 +92,7 @@ pub(super) fn urgency(severity: &str) -> u8 {
     }
 }
 
-/// A line for each alert with what to do about it: the most urgent first, of these the firing.
+/// Returns each alert's row and description, sorted by severity and then firing first.
 fn told(alerts: &[Value]) -> Vec<(String, String)> {
     let mut all: Vec<([String; 5], String)> = alerts
         .iter()
@@ -106,7 +106,7 @@ fn told(alerts: &[Value]) -> Vec<(String, String)> {
         rank(a).cmp(&rank(b)).then_with(|| a[2..].cmp(&b[2..]))
     });
     let (rows, mut advice): (Vec<_>, Vec<_>) = all.into_iter().unzip();
-    // What holds for several in a row is said behind the last.
+    // Print a description shared by consecutive alerts only after the last one.
     for next in 1..advice.len() {
         if advice[next - 1] == advice[next] {
             advice[next - 1].clear();

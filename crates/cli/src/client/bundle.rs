@@ -1,7 +1,7 @@
-//! `synod doctor --bundle`: what somebody else needs to find out what is wrong, in one file.
+//! `synod doctor --bundle`: writes a single-file support bundle.
 //!
-//! **Invariant**: only numbers and words that Synod itself chose go in. What users have written, keys
-//! and values, names of services, addresses, stays out; names of nodes are in.
+//! **Invariant**: the bundle contains only numbers, node names and strings that Synod defines. User
+//! data (keys, values, service names, addresses) is excluded.
 
 use super::Connect;
 use super::explain::ask;
@@ -17,12 +17,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_agent::note;
 use tokio::task::JoinSet;
 
-/// The past that goes in, a moment a minute.
+/// Number of past diagnoses to include, one per minute.
 const MOMENTS: u64 = 60;
 const MINUTE_MS: u64 = 60_000;
-/// How long a node is waited for.
+/// Timeout for fetching a node's metrics.
 const NODE_WITHIN: Duration = Duration::from_secs(10);
-/// Fields of what a node tells that hold nothing of users.
+/// Node report fields that contain no user data.
 const SAFE: [&str; 30] = [
     "id",
     "name",
@@ -55,7 +55,7 @@ const SAFE: [&str; 30] = [
     "silence_ms",
     "election_ms",
 ];
-/// Causes whose place is a service, a client or a key.
+/// Causes whose `node` field names a service, a client or a key.
 const OF_USERS: [&str; 11] = [
     "service down",
     "instance fails requests",
@@ -69,7 +69,7 @@ const OF_USERS: [&str; 11] = [
     "writes collide",
     "zookeeper sessions lost",
 ];
-/// Labels of metrics whose values Synod has chosen.
+/// Metric labels whose values Synod defines.
 const SAFE_LABELS: [&str; 12] = [
     "le",
     "quantile",
@@ -85,7 +85,7 @@ const SAFE_LABELS: [&str; 12] = [
     "protocol",
 ];
 
-/// The safe fields of a value, at every depth.
+/// Recursively removes all fields that are not in `SAFE`.
 fn safe(value: &Value) -> Value {
     match value {
         Value::Object(all) => {
@@ -97,14 +97,14 @@ fn safe(value: &Value) -> Value {
     }
 }
 
-/// Samples whose labels are all safe.
+/// Returns the samples whose labels are all in `SAFE_LABELS`.
 fn safe_samples(page: &str) -> Vec<&str> {
     let is_safe = |line: &&str| {
         let labels = line.split_once('{').and_then(|(_, rest)| rest.rsplit_once('}'));
         let name = |pair: &str| {
             pair.split_once('=').map_or("", |(name, _)| name).trim_start_matches(',').to_owned()
         };
-        // A value may hold commas and quotes; then a part of it is no safe name.
+        // A value with commas and quotes may be split; its fragments then fail the check.
         labels.is_none_or(|(labels, _)| {
             labels.split("\",").all(|pair| SAFE_LABELS.contains(&name(pair).as_str()))
         })
@@ -112,7 +112,7 @@ fn safe_samples(page: &str) -> Vec<&str> {
     page.lines().filter(|line| !line.starts_with('#') && !line.is_empty()).filter(is_safe).collect()
 }
 
-/// Collects what the nodes tell, and writes it to a new file.
+/// Collects node reports and metrics and writes them to a new file.
 pub(super) async fn write(connect: &Connect, file: &Path) -> Outcome {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
     let found = ask(connect, "/synod/diagnosis").await?;
@@ -127,7 +127,7 @@ pub(super) async fn write(connect: &Connect, file: &Path) -> Outcome {
             _ => drop(silent.insert(name.to_owned())),
         }
     }
-    // All at once: each may wait for a node that hangs.
+    // Run concurrently, because each request may wait for a hung node.
     let mut moments = JoinSet::new();
     for minutes in 1..=MOMENTS {
         let at = now.saturating_sub(minutes * MINUTE_MS);
@@ -162,7 +162,7 @@ pub(super) async fn write(connect: &Connect, file: &Path) -> Outcome {
     Ok(())
 }
 
-/// Which incidents there are, without the words that may name services.
+/// Lists the incidents without any text that may name a service.
 fn causes(found: &Value) -> Value {
     let all = found["incidents"].as_array().into_iter().flatten();
     let one = |incident: &Value| {

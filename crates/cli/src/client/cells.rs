@@ -1,4 +1,4 @@
-//! `synod cell`: the cells of a cluster.
+//! `synod cell`: lists, creates, changes and removes cells.
 
 use super::{Connect, show_in_line, table, text_or_base64};
 use crate::Outcome;

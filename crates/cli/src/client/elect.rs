@@ -1,4 +1,4 @@
-//! `synod elect`: a candidate whose command runs while it leads.
+//! `synod elect`: campaigns in an election and runs a command while it is the leader.
 
 use super::Connect;
 use super::etcd_locks::{EtcdOffice, EtcdSession};
@@ -45,7 +45,7 @@ pub struct ElectArgs {
 }
 
 impl ElectArgs {
-    /// Whether it is a candidate, and no observer.
+    /// Returns whether this is a candidate rather than an observer.
     pub fn stands(&self) -> bool {
         self.value.is_some() || !self.command.is_empty()
     }
@@ -73,14 +73,14 @@ impl ElectArgs {
         loop {
             let ended = self.stand(&client, &session, &value, &mut checked, &mut signals).await;
             if !matches!(ended, Err(Unelected::SessionOver)) {
-                // It ends by itself at the latest when its time is up.
+                // If this fails, the session expires after its TTL.
                 let _ = tokio::time::timeout(CLOSE_WITHIN, session.close()).await;
             }
             match ended {
                 Ok(0) => return Ok(()),
                 Ok(code) => terminal::exit(code),
                 Err(Unelected::Why(why)) => return Err(why),
-                // It led nobody: it stands anew.
+                // The candidate was not the leader, so it can campaign again.
                 Err(Unelected::SessionOver) => {
                     say::note("the session ended while waiting: another begins");
                     session = open_again(&client, &self.session, &mut signals).await?;
@@ -100,7 +100,7 @@ impl ElectArgs {
         session.campaign(EtcdOffice { name: self.name, value }, &self.command).await
     }
 
-    /// Stands until the command has ended by itself; its exit code.
+    /// Stays in the election until the command exits, and returns its exit code.
     async fn stand(
         &self,
         client: &Client,
@@ -111,7 +111,7 @@ impl ElectArgs {
     ) -> Result<i32, Unelected> {
         let candidacy = Candidacy {
             priority: self.priority,
-            // Who is checked is healthy once it has passed.
+            // A candidate with health checks counts as failing until they pass.
             failing: checked.fails_now(),
             preempts: self.preempt,
             owner: self.session.owner(),
@@ -132,7 +132,7 @@ impl ElectArgs {
                     say::note(&format!("{} resigns: {why}", self.session.owner()));
                     give_back(leads, session).await;
                 }
-                // The office was taken from it: it is a candidate again.
+                // Leadership was revoked but the session is intact, so campaign again.
                 Ok(Ended::Lost(why)) if session.is_safe() => say::note(&why),
                 Ok(Ended::Lost(why)) | Err(why) => break Err(Unelected::Why(why)),
             }
@@ -141,7 +141,7 @@ impl ElectArgs {
         ended
     }
 
-    /// Runs the command as long as it leads.
+    /// Runs the command while the candidate is the leader.
     async fn lead(
         &self,
         client: &Client,
@@ -174,7 +174,7 @@ impl ElectArgs {
                 why = checked.fails() => format!("it is failing: {why}"),
                 stop = leads.must_stop(session.kill_margin()) => match stop {
                     Stop::Outranked(by) => format!("{by} has a greater priority"),
-                    // What is in doubt is ended by force.
+                    // The `doubt` future handles these cases by killing the command.
                     Stop::Deadline | Stop::Deposed => std::future::pending().await,
                 },
             }
@@ -183,9 +183,9 @@ impl ElectArgs {
     }
 }
 
-/// Why it does not lead any more, or never did.
+/// The reason a candidacy ended.
 enum Unelected {
-    /// Its session ended while it led nobody.
+    /// The session ended while the candidate was not the leader.
     SessionOver,
     Why(String),
 }
@@ -199,9 +199,9 @@ impl From<Error> for Unelected {
     }
 }
 
-/// What the checks came to so far.
+/// The state of the candidate's health checks.
 struct Checked {
-    /// `None`: there are no checks.
+    /// `None` if no checks are configured.
     results: Option<mpsc::Receiver<Outcome<Passed>>>,
     health: Health,
 }
@@ -211,7 +211,7 @@ impl Checked {
         self.results.is_some() && self.health.healthy() != Some(true)
     }
 
-    /// Returns when another health is to be believed, with what failed.
+    /// Waits for a health transition, and returns the new health and any failure message.
     async fn changes(&mut self) -> (bool, String) {
         let Some(results) = &mut self.results else { return std::future::pending().await };
         loop {
@@ -222,7 +222,7 @@ impl Checked {
         }
     }
 
-    /// Returns when it is to be believed that it fails, with what failed.
+    /// Waits until the candidate becomes unhealthy, and returns the failure message.
     async fn fails(&mut self) -> String {
         loop {
             if let (false, why) = self.changes().await {
@@ -232,8 +232,8 @@ impl Checked {
     }
 }
 
-/// Campaigns until it has won, however long the cluster does not answer. Meanwhile the
-/// cell is told of its health.
+/// Campaigns until elected, retrying indefinitely while the cluster is unavailable. Reports health
+/// changes to the cell in the meantime.
 async fn win<'a>(
     candidate: &Candidate<'a>,
     session: &Session,
@@ -268,7 +268,7 @@ async fn campaign<'a>(
     }
 }
 
-/// Resigns; what is lost cannot be given back.
+/// Resigns, unless the session is already in doubt.
 async fn give_back(leads: Leadership<'_>, session: &Session) {
     if !is_certain(session) {
         return;

@@ -1,4 +1,4 @@
-//! `synod endpoint`: whether each endpoint serves.
+//! `synod endpoint`: checks the health of each endpoint.
 
 use super::{Connect, endpoint, table};
 use crate::Outcome;
@@ -10,7 +10,7 @@ use synod_etcd_proto::etcdserverpb::cluster_client::ClusterClient;
 use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
 use tonic::Code;
 
-/// The key that etcd's own command reads. It need not be there.
+/// The key that `etcdctl endpoint health` reads. It need not exist.
 const KEY: &str = "health";
 
 /// Arguments of `synod endpoint`.
@@ -32,7 +32,7 @@ enum EndpointCommand {
     },
 }
 
-/// What one endpoint answered, and how long that took.
+/// The result and latency of one endpoint's health check.
 struct Answer {
     endpoint: String,
     took: Duration,
@@ -79,7 +79,7 @@ impl Answer {
         [self.endpoint.clone(), health, took]
     }
 
-    /// With the names that etcdctl has.
+    /// Formats the result with etcdctl's field names.
     fn json(&self) -> serde_json::Value {
         let mut json = serde_json::json!({
             "endpoint": self.endpoint, "health": self.error.is_none(),
@@ -92,7 +92,7 @@ impl Answer {
     }
 }
 
-/// A read that needs a quorum. Who may not read the key was answered, too.
+/// Probes an endpoint with a quorum read. "Permission denied" counts as healthy.
 async fn ask(address: String, within: Duration) -> Answer {
     let begun = Instant::now();
     let read = async {

@@ -1,5 +1,5 @@
-//! Locks and elections on a server that has only etcd's: a lease kept alive, and
-//! nothing that proves to others that it is held.
+//! Fallback locks and elections for plain etcd servers. They rely on a lease and provide no fencing
+//! token.
 
 use super::leases::keep_alive;
 use super::{Connect, show};
@@ -15,14 +15,14 @@ use synod_etcd_proto::v3electionpb::election_client::ElectionClient;
 use synod_etcd_proto::v3lockpb::lock_client::LockClient;
 use synod_etcd_proto::{v3electionpb, v3lockpb};
 
-/// A lease kept alive until it is ended; the task ends when it was lost.
+/// A lease with a keep-alive task, which exits when the lease is lost.
 pub(crate) struct EtcdSession {
     channel: Connection,
     id: i64,
     alive: tokio::task::JoinHandle<String>,
 }
 
-/// What a candidate wants.
+/// An election's name and the value to proclaim.
 pub(crate) struct EtcdOffice {
     pub name: String,
     pub value: String,
@@ -101,7 +101,7 @@ impl EtcdSession {
         };
         self.alive.abort();
         let revoke = pb::LeaseRevokeRequest { id: self.id };
-        // It ends by itself at the latest when its time is up.
+        // If this fails, the lease expires after its TTL.
         let _ = LeaseClient::new(self.channel).lease_revoke(revoke).await;
         match ended? {
             0 => Ok(()),

@@ -1,4 +1,4 @@
-//! `synod explain` and `synod doctor`: what is wrong, where, why, and what to do.
+//! `synod explain` and `synod doctor`: print incidents with their causes and remedies.
 
 use super::page::{first, page, refusal};
 use super::{Connect, Format};
@@ -13,16 +13,16 @@ use synod_diagnose::{Record, judge};
 use synod_server::kept_timeline;
 use tokio::task::JoinSet;
 
-/// Decisions that are shown of the time before.
+/// Number of preceding events to show.
 const EVENTS_SHOWN: usize = 12;
-/// Incidents of one cause, and warnings, that `synod explain` shows: the first lines must stay on the screen.
+/// Limit on incidents per cause, and on warnings, so the first lines stay on screen.
 const ALIKE_SHOWN: usize = 5;
-/// Exit codes of `synod doctor`: there is something to do; nobody answers; the user may not know (as
-/// sysexits.h has them).
+/// Exit codes of `synod doctor`: problems found, no response, permission denied. The last two
+/// follow sysexits.h.
 const FINDINGS: i32 = 1;
 const NO_ANSWER: i32 = 69;
 const REFUSED: i32 = 77;
-/// What a user must be able to read for it.
+/// The key a user needs read permission on.
 const RIGHT: &str = "synod/api/metrics";
 
 /// Arguments of `synod explain`.
@@ -63,17 +63,17 @@ fn unix_ms(at: SystemTime) -> u64 {
     at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
-/// A node that runs notes something each second.
+/// A running node records every second, so a longer gap means it was down.
 const GAP_MS: u64 = 10_000;
-/// By so much a node's time may be ahead of this machine's.
+/// Maximum amount by which a node's clock may be ahead of the local clock.
 const CLOCKS_DIFFER: Duration = Duration::from_secs(60);
 
-/// A time, or a time ago; ms since 1970.
+/// Parses a timestamp, or a duration before now, into Unix milliseconds.
 fn moment(text: &str) -> Result<u64, String> {
     let now = SystemTime::now();
     let at = match humantime::parse_duration(text) {
         Ok(ago) => now.checked_sub(ago),
-        // As times are printed here.
+        // Also accept the format that this command prints.
         Err(_) => humantime::parse_rfc3339_weak(text.trim_end_matches(" UTC")).ok(),
     };
     if at.is_some_and(|at| at > now + CLOCKS_DIFFER) {
@@ -84,18 +84,18 @@ fn moment(text: &str) -> Result<u64, String> {
     at.map(unix_ms).ok_or_else(bad)
 }
 
-/// A time for people, in UTC.
+/// Formats Unix milliseconds as a UTC date and time.
 fn date(ms: u64) -> String {
     let at = UNIX_EPOCH + Duration::from_millis(ms);
     humantime::format_rfc3339_seconds(at).to_string().replace('T', " ").replace('Z', "")
 }
 
-/// Asks the nodes, each a moment after the one before: any that runs can judge, and one may hang.
+/// Fetches a diagnosis with hedged requests: any live node can answer, and one may hang.
 pub(super) async fn ask(connect: &Connect, path: &str) -> Outcome<Value> {
     judged(connect, path).await.map_err(|(_, why)| why)
 }
 
-/// The same; a failure with its exit code.
+/// Like `ask`, but errors carry an exit code.
 async fn judged(connect: &Connect, path: &str) -> Result<Value, (i32, String)> {
     let take = |status, text: String| match (status, refusal(status, &text, RIGHT)) {
         (200, _) => Ok(Ok(text)),
@@ -122,7 +122,8 @@ async fn judged(connect: &Connect, path: &str) -> Result<Value, (i32, String)> {
     Err((NO_ANSWER, why))
 }
 
-/// To a node that is cut off, the others are gone. If that is what one says, the others are asked too.
+/// Returns the diagnosis that covers the most nodes. A partitioned node sees its peers as down, so
+/// "no quorum" is cross-checked against all endpoints.
 async fn who_sees_most(connect: &Connect, path: &str, first: Value) -> Value {
     if first["incidents"][0]["cause"] != "no quorum" {
         return first;
@@ -145,7 +146,7 @@ async fn who_sees_most(connect: &Connect, path: &str, first: Value) -> Value {
 }
 
 impl ExplainArgs {
-    /// Says it.
+    /// Runs the command.
     pub(crate) async fn run(self) -> Outcome {
         if let Some(kind) = self.about.first() {
             let list = if kind == "job" { "; `synod job list` has the names" } else { "" };
@@ -181,7 +182,7 @@ impl ExplainArgs {
 }
 
 impl DoctorArgs {
-    /// Says what is to be done, and tells by its exit code whether there is something.
+    /// Prints the findings, and exits with 1 if there are any.
     pub(crate) async fn run(self) -> Outcome {
         if let Some(file) = &self.bundle {
             return super::bundle::write(&self.connect, file).await;
@@ -205,7 +206,7 @@ impl DoctorArgs {
     }
 }
 
-/// The folder with the record in a node's data directory.
+/// Returns the recorder directory within a node's data directory.
 fn record_in(dir: &Path) -> Outcome<PathBuf> {
     let folder = dir.join("recorder");
     match folder.metadata() {
@@ -218,7 +219,7 @@ fn record_in(dir: &Path) -> Outcome<PathBuf> {
     }
 }
 
-/// What a node noted until then, judged; with why it ended, if that is the last it noted.
+/// Diagnoses a node's records up to `until_ms`. Adds the exit reason if they are the last.
 fn recorded(dir: &Path, until_ms: u64) -> Outcome<Value> {
     let folder = record_in(dir)?;
     let all = synod_recorder::read(&folder).map_err(|e| format!("{}: {e}", folder.display()))?;
@@ -239,7 +240,7 @@ fn recorded(dir: &Path, until_ms: u64) -> Outcome<Value> {
     let (nodes, services) = told
         .map_or((Vec::new(), Vec::new()), |record| (record.nodes.clone(), record.services.clone()));
     let mut events: Vec<_> = records.iter().rev().flat_map(|r| r.events.iter().rev()).collect();
-    // What was tried again and again is told once.
+    // Collapse repeated events, such as retries.
     events.dedup_by(|before, event| before.1 == event.1);
     events.truncate(EVENTS_SHOWN);
     events.reverse();
@@ -258,19 +259,19 @@ fn recorded(dir: &Path, until_ms: u64) -> Outcome<Value> {
     Ok(found)
 }
 
-/// A change in a line.
+/// Formats a change as one line.
 fn change(one: &Value) -> Option<String> {
     Some(format!("{} UTC  {}", date(one["at_ms"].as_u64()?), printable(one["what"].as_str()?)))
 }
 
-/// The timeline for people: the newest last, where a terminal shows it.
+/// Formats the timeline with the newest change last, so it stays visible in a terminal.
 fn changes(all: &Value) -> String {
     let lines = all.as_array().into_iter().flatten().rev().filter_map(change);
     let lines: String = lines.map(|line| line + "\n").collect();
     if lines.is_empty() { "no change was seen\n".into() } else { lines }
 }
 
-/// The diagnosis for people. Names and reasons may hold anything: they are printed escaped.
+/// Formats a diagnosis as text. Names and reasons are untrusted, so they are escaped.
 fn words(found: &Value, alike_shown: usize) -> String {
     let text = |value: &Value| printable(value.as_str().unwrap_or_default());
     let mut out = String::new();

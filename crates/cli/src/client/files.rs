@@ -1,4 +1,4 @@
-//! Small files.
+//! `synod file`: reads, writes, lists and watches small files.
 
 use super::leases::parse_id;
 use super::{Connect, show};
@@ -12,9 +12,9 @@ use synod_etcd_proto::synod::v1;
 use synod_etcd_proto::synod::v1::file_client::FileClient;
 use tonic::metadata::MetadataValue;
 
-/// The longest wait for caches that a server takes, ms.
+/// Longest wait for cache invalidation that a server accepts, in milliseconds.
 const WAIT_MS_MAX: u64 = 60_000;
-/// Names that are asked for at once.
+/// Page size for listings.
 const LIST_AT_ONCE: i64 = 1_000;
 
 /// Arguments of `synod file`.
@@ -96,7 +96,7 @@ struct SetArgs {
     sequencer: Option<Sequencer>,
 }
 
-/// People write paths as a file system has them; the cluster's have no slash at either end.
+/// Strips leading and trailing slashes, which paths in the cluster do not have.
 fn path(typed: &str) -> Result<String, std::convert::Infallible> {
     Ok(typed.trim_matches('/').to_owned())
 }
@@ -108,7 +108,7 @@ impl FileArgs {
         }
         let reads = matches!(self.what, FileCommand::Get { .. } | FileCommand::List { .. });
         let within = Duration::from_secs(self.connect.timeout);
-        // Of one that reads, finding a member takes no time besides.
+        // For reads, the timeout also covers finding a member.
         match reads {
             false => self.done().await,
             true => tokio::time::timeout(within, self.done()).await.unwrap_or_else(|_| {
@@ -137,12 +137,12 @@ impl FileArgs {
         }
     }
 
-    /// For how long a write may wait for caches, within what the whole may take.
+    /// Returns how long a write may wait for cache invalidation, bounded by `--timeout`.
     fn wait_ms(&self) -> u64 {
         self.connect.timeout.max(1).saturating_mul(1_000).min(WAIT_MS_MAX)
     }
 
-    /// The same, with some time more for the answer that says that it was in vain.
+    /// Extends the timeout, so that the server's own timeout error can still arrive.
     fn patient(&self) -> Connect {
         Connect { timeout: self.connect.timeout.saturating_add(3), ..self.connect.clone() }
     }
@@ -184,7 +184,7 @@ impl FileArgs {
         } else {
             let mut out = std::io::stdout().lock();
             let done = out.write_all(&n.contents).and_then(|()| {
-                // A file that ends in the middle of a line is shown with its end.
+                // Add a trailing newline if the file has none.
                 if n.contents.ends_with(b"\n") { Ok(()) } else { out.write_all(b"\n") }
             });
             done.map_err(|e| format!("cannot print it: {e}"))?;
@@ -251,7 +251,7 @@ impl FileArgs {
         }
     }
 
-    /// Follows it, whichever members come and go.
+    /// Watches a path, surviving member failures.
     async fn watch(&self, path: &str, most: u64) -> Outcome {
         let client = synod_agent::access::connect(&self.connect.endpoints).await?;
         let mut events = client.file_events(path);
@@ -259,7 +259,7 @@ impl FileArgs {
         loop {
             match events.next().await {
                 Ok(event) => self.tell(&event),
-                // It was there: it comes back.
+                // The cluster was reachable before, so retry.
                 Err(Error::Unavailable(_)) if seen > 0 => continue,
                 Err(e) => return Err(e.to_string()),
             }

@@ -1,4 +1,4 @@
-//! Reading, writing, deleting, watching keys.
+//! Commands that read, write, delete and watch keys.
 
 use super::{Connect, Fence, bounds, kv_json, show};
 use crate::Outcome;
@@ -198,14 +198,14 @@ impl DelArgs {
     }
 }
 
-/// Between two tries to watch on.
+/// Delay before resuming a watch.
 const AGAIN: Duration = Duration::from_millis(200);
 
-/// Why a watch ended.
+/// The reason a watch ended.
 enum Ended {
-    /// Its member or the way to it was lost.
+    /// The member or the connection was lost.
     Lost(String),
-    /// Another try would end alike.
+    /// A permanent error; a retry would fail too.
     ForGood(String),
 }
 
@@ -247,14 +247,14 @@ impl WatchArgs {
             match self.follow(channel, &mut next, &mut seen).await {
                 Ok(()) => return Ok(()),
                 Err(Ended::ForGood(why)) => return Err(why),
-                // Its member may have ended: another one goes on behind what was shown.
+                // The member may be down: resume on another, after the last printed event.
                 Err(Ended::Lost(why)) => eprintln!("{why}; going on from revision {next}"),
             }
             tokio::time::sleep(AGAIN).await;
         }
     }
 
-    /// Shows what comes from revision `next` on, which moves on with it.
+    /// Prints events from revision `next` onward, advancing `next`.
     async fn follow(
         &self,
         channel: Connection,
@@ -297,7 +297,7 @@ impl WatchArgs {
         Err(Ended::Lost("the server ended the watch".into()))
     }
 
-    /// A person would wonder why nothing comes.
+    /// Tells an interactive user why there is no output yet.
     fn hint(&self) {
         if std::io::stderr().is_terminal() {
             let key = &self.key;

@@ -1,4 +1,4 @@
-//! Leases.
+//! `synod lease`: grants, renews, inspects and revokes leases.
 
 use super::{Connect, InCell, show};
 use crate::Outcome;
@@ -57,7 +57,7 @@ enum LeaseCommand {
 }
 
 impl LeaseArgs {
-    /// Whether it keeps a lease alive, which goes on without a reader.
+    /// Returns whether this is a keep-alive, which must continue if stdout is closed.
     pub fn keeps_alive(&self) -> bool {
         matches!(self.what, LeaseCommand::KeepAlive { .. })
     }

@@ -1,7 +1,7 @@
-//! Locks and sessions.
+//! `synod lock` and `synod session`.
 //!
-//! A server that has not Synod's own interface (etcd) is asked for etcd's lock:
-//! then there is no sequencer, and no shared mode.
+//! On a server without Synod's API, such as etcd, `lock` falls back to etcd's lock, which has no
+//! sequencer and no shared mode.
 
 use super::etcd_locks::EtcdSession;
 use super::{Connect, TRY_AGAIN, show_in_line as show, table};
@@ -19,18 +19,18 @@ use synod_etcd_proto::synod::v1;
 use tokio::time::Instant;
 use tonic::Code;
 
-/// How long the cluster is waited for when something is given back.
+/// Timeout for releasing a lock, resigning or closing a session.
 pub(crate) const CLOSE_WITHIN: Duration = Duration::from_secs(3);
 
-/// Pause before a session is asked for again.
+/// Delay before retrying to open a session.
 pub(crate) const AFTER_FAILURE: Duration = Duration::from_millis(200);
-/// A wait that takes so long may be in vain.
+/// Time to wait for a lock before checking whether a stray key blocks it.
 const TELL_AFTER: Duration = Duration::from_secs(1);
 
-/// Exit code, as for every other mistake on the command line.
+/// Exit code for usage errors.
 const WRONG_ARGUMENTS: i32 = 2;
 
-/// In a command's environment: the session that holds what it runs under.
+/// Environment variable that passes the holder's session ID to the command.
 const SESSION: &str = "SYNOD_SESSION";
 
 /// How a session is opened for a command.
@@ -64,20 +64,20 @@ impl SessionFlags {
         SessionOptions {
             ttl: Duration::from_secs(self.ttl),
             lock_delay: Duration::from_secs(self.lock_delay),
-            // For who waits. A command is ended when it is not known whether it may go on.
+            // Applies only to waiters. A running command is killed once the session is in doubt.
             grace: Duration::from_secs(self.grace),
             ..SessionOptions::named(&self.owner())
         }
     }
 
     async fn begin(&self, client: &Client) -> Result<Session, Error> {
-        // A command that holds something else may run this one, and waits for it.
+        // This process may be the child of another holder, which waits for it.
         let within = std::env::var(SESSION).ok().and_then(|id| i64::from_str_radix(&id, 16).ok());
         client.open_session_within(self.options(), within.unwrap_or(0)).await
     }
 }
 
-/// `host:process`.
+/// Returns `hostname:pid`.
 pub(crate) fn own_name() -> String {
     let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
     format!("{name}:{}", std::process::id())
@@ -110,13 +110,13 @@ pub struct LockArgs {
 }
 
 impl LockArgs {
-    /// Whether it takes the lock.
+    /// Returns whether the command acquires the lock.
     pub fn holds(&self) -> bool {
         !self.show
     }
 
     pub(crate) async fn run(self) -> Outcome {
-        // Taken for a program, the number would fail only after a wait without a limit.
+        // `--wait 5` would treat 5 as the program, and fail only after an unbounded wait.
         let seconds = self.command.first().filter(|word| word.parse::<u64>().is_ok());
         if let (Some(None), Some(seconds)) = (self.wait, seconds) {
             say::note(&format!("to wait for {seconds} s at most, write --wait={seconds}"));
@@ -127,7 +127,7 @@ impl LockArgs {
             return describe(&self.connect, &client, &self.name).await;
         }
         let mut signals = Signals::listen()?;
-        // Longer than there is time: as long as it takes.
+        // A deadline that overflows means no deadline.
         let until =
             self.wait.flatten().and_then(|s| Instant::now().checked_add(Duration::from_secs(s)));
         let Some(mut session) = open(&self.connect, &client, &self.session).await? else {
@@ -138,7 +138,7 @@ impl LockArgs {
                 Ok(lock) => {
                     return hold(session, lock, (&self.name, &self.command), &mut signals).await;
                 }
-                // It held nothing: its place in the queue is lost, and it takes another.
+                // Only the queue position was lost, so queue again with a new session.
                 Err(Untaken::Not(Error::SessionOver)) if !self.try_only => {
                     say::note("the session ended while waiting: another begins");
                     let again = open_again(&client, &self.session, &mut signals);
@@ -148,7 +148,7 @@ impl LockArgs {
                     };
                 }
                 Err(why) => {
-                    // It ends by itself at the latest when its time is up.
+                    // If this fails, the session expires after its TTL.
                     let _ = tokio::time::timeout(CLOSE_WITHIN, session.close()).await;
                     if let Untaken::Not(Error::Held(why)) = &why {
                         say::note(why);
@@ -193,10 +193,10 @@ impl LockArgs {
     }
 }
 
-/// Why a lock was not taken.
+/// The reason a lock was not acquired.
 enum Untaken {
     Not(Error),
-    /// This process was asked to end.
+    /// A signal interrupted the wait.
     Asked(String),
 }
 
@@ -209,8 +209,7 @@ impl Untaken {
     }
 }
 
-/// Says so if what is in the way ends by itself with no session: then nobody's end will
-/// free the lock.
+/// Warns if the lock is blocked by a key without a session, which will never expire.
 async fn tell_obstacle(client: &Client, name: &str) -> Infallible {
     tokio::time::sleep(TELL_AFTER).await;
     if let Ok(seen) = client.describe(name).await
@@ -224,7 +223,7 @@ async fn tell_obstacle(client: &Client, name: &str) -> Infallible {
     std::future::pending().await
 }
 
-/// Returns at that time; never, if there is none.
+/// Sleeps until `time`, or forever if it is `None`.
 async fn at(time: Option<Instant>) {
     match time {
         Some(time) => tokio::time::sleep_until(time).await,
@@ -232,7 +231,7 @@ async fn at(time: Option<Instant>) {
     }
 }
 
-/// Opens another session for one that waits, however long the cluster does not answer.
+/// Opens a new session for a waiter, retrying indefinitely while the cluster is unavailable.
 pub(crate) async fn open_again(
     client: &Client,
     flags: &SessionFlags,
@@ -252,7 +251,7 @@ pub(crate) async fn open_again(
     }
 }
 
-/// Opens a session; `None` if the server does not know what that is.
+/// Opens a session. Returns `None` if the server does not support sessions.
 pub(crate) async fn open(
     connect: &Connect,
     client: &Client,
@@ -269,7 +268,7 @@ pub(crate) async fn open(
     }
 }
 
-/// Runs the command, and gives the lock back.
+/// Runs the command, then releases the lock.
 async fn hold(
     session: Session,
     lock: Lock,
@@ -294,11 +293,11 @@ async fn hold(
         }
     };
     let ended = run_held(command, &holding, Some(&session), signals, doubt).await;
-    // What is lost cannot be given back.
+    // Skip the release if the session is in doubt.
     if is_certain(&session) {
         let back = async {
             match lock.release().await {
-                // It was taken from it: that has been said.
+                // `Stale` means the lock was revoked, which has already been reported.
                 Err(e) if !matches!(e, Error::Stale(_)) => Err(e),
                 _ => session.close().await,
             }
@@ -313,13 +312,13 @@ async fn hold(
     }
     let code = ended?;
     if code != 0 {
-        // What the command says is what the caller wants to know.
+        // Propagate the command's exit code.
         terminal::exit(code);
     }
     Ok(())
 }
 
-/// Returns, with the reason, when a command must not rely on its session any more.
+/// Waits until a command can no longer rely on its session, and returns the reason.
 pub(crate) async fn in_doubt(session: &Session, others: &str) -> String {
     session.closer_than(session.kill_margin()).await;
     match *session.state().borrow() {
@@ -328,13 +327,13 @@ pub(crate) async fn in_doubt(session: &Session, others: &str) -> String {
     }
 }
 
-/// Whether a command may rely on its session yet.
+/// Returns whether a command can still rely on its session.
 pub(crate) fn is_certain(session: &Session) -> bool {
     let left = session.deadline().saturating_duration_since(Instant::now());
     session.is_safe() && left > session.kill_margin()
 }
 
-/// Bounds a call in time and words its error.
+/// Applies the timeout to a call and converts its error to a message.
 pub(crate) async fn bounded<T>(
     connect: &Connect,
     call: impl Future<Output = Result<T, Error>>,
@@ -391,7 +390,7 @@ async fn describe(connect: &Connect, client: &Client, name: &str) -> Outcome {
     Ok(())
 }
 
-/// Unix time, ms.
+/// Returns the Unix time in milliseconds.
 pub(crate) fn unix_ms() -> u64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     now.map_or(0, |d| d.as_millis() as u64)

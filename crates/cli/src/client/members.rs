@@ -1,4 +1,4 @@
-//! Members, and forgetting the past.
+//! `synod member` and `synod compact`.
 
 use super::{Connect, InCell, endpoint, table};
 use crate::Outcome;
@@ -58,14 +58,14 @@ enum MemberCommand {
     },
 }
 
-/// Where a member is. Its name is said when it starts.
+/// Validates a peer URL. The member's name is set later, when it starts.
 fn url(text: &str) -> Result<String, String> {
     let is_one = text.starts_with("http://") || text.starts_with("https://");
     let why = "an address for peers is expected, such as http://10.0.0.4:2380";
     if is_one { Ok(text.to_owned()) } else { Err(why.into()) }
 }
 
-/// The member that is meant by an ID or a name. An ID counts also if this member does not know it.
+/// Resolves a member ID or name. Accepts IDs that are not in `members`.
 fn find(members: &[pb::Member], wanted: &str) -> Outcome<u64> {
     let id = u64::from_str_radix(wanted.trim_start_matches("0x"), 16).ok();
     let named: Vec<u64> = members.iter().filter(|m| m.name == wanted).map(|m| m.id).collect();
@@ -82,7 +82,7 @@ fn find(members: &[pb::Member], wanted: &str) -> Outcome<u64> {
     }
 }
 
-/// What a new member is started with.
+/// Returns the flags for starting a new member.
 fn start_with(members: &[pb::Member], peer_url: &str) -> String {
     let names: Vec<&str> = members.iter().map(|m| &*m.name).collect();
     let free = (1..).map(|n| format!("n{n}")).find(|name| !names.contains(&&**name));
@@ -136,7 +136,7 @@ impl MemberArgs {
     }
 }
 
-/// Asks the leader, who alone can do that, to hand over to this member.
+/// Transfers leadership to `wanted`. The request must go to the current leader.
 async fn lead(c: &Connect, members: &[pb::Member], wanted: &str) -> Outcome {
     let target = find(members, wanted)?;
     let mut asked = MaintenanceClient::new(c.open().await?);
@@ -162,7 +162,7 @@ async fn lead(c: &Connect, members: &[pb::Member], wanted: &str) -> Outcome {
     Err(why)
 }
 
-/// The members, as the one that is asked knows them: a name must be found without a quorum, too.
+/// Lists members from the server's local state, so that names resolve without a quorum.
 async fn known(c: &Connect, client: &mut ClusterClient<Connection>) -> Outcome<Vec<pb::Member>> {
     Ok(c.call(client.member_list(pb::MemberListRequest::default())).await?.members)
 }

@@ -70,11 +70,11 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::task::JoinSet;
 use tonic::transport::Endpoint;
 
-/// An endpoint that has not answered for so long is not waited for alone.
+/// Delay before also trying the next endpoint (a hedged request).
 const HEDGE_AFTER: Duration = Duration::from_millis(300);
 const DIAL_WITHIN: Duration = Duration::from_secs(2);
 
-/// Exit code when somebody else was first, such as the holder of a lock (`EX_TEMPFAIL`).
+/// Exit code for contention, such as a lock that is already held (`EX_TEMPFAIL`).
 const TRY_AGAIN: i32 = 75;
 
 /// The client's commands.
@@ -146,7 +146,7 @@ pub enum ClientCommand {
 }
 
 impl ClientCommand {
-    /// Whether it holds something, which must not go with the reader of what it prints.
+    /// Returns whether the command holds a resource that must survive a closed stdout.
     pub fn holds(&self) -> bool {
         match self {
             ClientCommand::Lock(a) => a.holds(),
@@ -157,7 +157,7 @@ impl ClientCommand {
         }
     }
 
-    /// Runs it.
+    /// Runs the command.
     pub fn run(self) -> Outcome {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -241,14 +241,14 @@ pub enum Format {
     Json,
 }
 
-/// A connection that is made when it is used.
+/// Returns a connection that dials on first use.
 pub(crate) fn endpoint(address: &str) -> Outcome<Connection> {
     let settings = |e: Endpoint| e.connect_timeout(DIAL_WITHIN).tcp_nodelay(true);
     access::access().lazily(address, settings).map_err(|e| e.to_string())
 }
 
-/// Whether a server begins as HTTP/2 does: with its settings. Later nobody can tell one that went away from
-/// one that wants TLS, since both end the connection.
+/// Checks that the server replies with an HTTP/2 SETTINGS frame. Later on, a server that requires
+/// TLS is indistinguishable from one that went down: both close the connection.
 async fn greets(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> bool {
     const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     const SETTINGS: u8 = 4;
@@ -260,23 +260,23 @@ async fn greets(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> bool {
     told.await.is_ok() && head[3] == SETTINGS
 }
 
-/// Connects, and has the server say something of itself: whether it knows a leader and is no
-/// learner, so that it answers all calls. (A connection is made by the system that the server runs
-/// on.) The only endpoint is not asked: there is none to be chosen.
+/// Connects, and returns whether the server can serve all calls: it knows a leader and is not a
+/// learner. A TCP connection alone proves little, because the kernel accepts it. The status call is
+/// skipped if there is only one endpoint.
 async fn reach(
     address: String,
     channel: Connection,
     within: Duration,
     alone: bool,
 ) -> Outcome<(Connection, bool)> {
-    // The transport says no more than that it failed.
+    // Dial separately, because the gRPC transport's errors have no detail.
     let dialled = tokio::time::timeout(DIAL_WITHIN, access::access().dial(&address, "h2")).await;
     let dialled = dialled.map_err(|_| format!("{address}: no answer within {DIAL_WITHIN:?}"))?;
     let stream = dialled.map_err(|e| match e.kind() {
         std::io::ErrorKind::InvalidInput => format!("{address} has no port: say HOST:PORT"),
         _ => format!("{address}: {e}"),
     })?;
-    // One that stands still says nothing, and is waited for as long as the user wants.
+    // A stalled server sends nothing; the user's timeout applies to it.
     if tokio::time::timeout(DIAL_WITHIN, greets(stream)).await == Ok(false) {
         return Err(format!("{address}: {NO_GRPC}"));
     }
@@ -290,14 +290,15 @@ async fn reach(
             let status = status.into_inner();
             Ok((channel, status.leader != 0 && !status.is_learner))
         }
-        // It does not tell (there may be access rules), but it is there.
+        // The server is up but refused the status call, perhaps because of permissions.
         Ok(Err(e)) if std::error::Error::source(&e).is_none() => Ok((channel, true)),
         Ok(Err(e)) => Err(format!("{address}: {}", words(&e))),
         Err(_) => Err(format!("{address}: no answer within {} s", within.as_secs())),
     }
 }
 
-/// Why no endpoint could be asked. Where nobody listens says least: a node may have refused us elsewhere.
+/// Formats the error for when all endpoints fail. Prefers any error over "Connection refused",
+/// because another node may have rejected the client.
 pub(crate) fn silent(failed: &[String]) -> String {
     let telling = failed.iter().find(|why| !why.contains("Connection refused")).or(failed.last());
     let why = telling.map_or("no endpoint was given", |why| why);
@@ -305,8 +306,8 @@ pub(crate) fn silent(failed: &[String]) -> String {
 }
 
 impl Connect {
-    /// A connection to the first endpoint that answers, best one that can serve every call. One
-    /// that takes long (its process may stand still) is not waited for alone.
+    /// Connects to the first endpoint that responds, preferring one that can serve every call. If
+    /// an endpoint is slow or stalled, the next is tried in parallel.
     pub async fn open(&self) -> Outcome<Connection> {
         let mut failed = Vec::new();
         let (mut asked, mut second_best) = (JoinSet::new(), None);
@@ -336,7 +337,7 @@ impl Connect {
         self.output == Format::Json
     }
 
-    /// Bounds a call in time and words its error.
+    /// Applies the timeout to a call and converts its error to a message.
     pub async fn call<T>(
         &self,
         call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
@@ -360,16 +361,17 @@ pub struct InCell {
 }
 
 impl InCell {
-    /// How long to wait for the list of cells. A server that does not know cells says so at once.
+    /// Timeout for listing cells. A server without cell support fails immediately.
     const LISTED_WITHIN: Duration = Duration::from_secs(2);
 
-    /// Whether it is another one than main.
+    /// Returns whether a cell other than `main` is selected.
     pub fn is_named(&self) -> bool {
         self.cell.as_ref().is_some_and(|name| name != "main")
     }
 
-    /// The message for that cell. An older server would take it for main's, so it is asked for its
-    /// cells first. Listing them needs a quorum; without one the server checks the name itself.
+    /// Wraps `message` in a request for the selected cell. An older server would apply it to
+    /// `main`, so the cells are listed first. Listing needs a quorum; without one, the server
+    /// validates the name.
     pub async fn around<T>(
         &self,
         connect: &Connect,
@@ -405,8 +407,8 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// The message with the sequencer, if there is one. A server that does not
-    /// know sequencers would not check it, so it is asked first.
+    /// Wraps `message` in a request with the sequencer, if any. First checks that the server
+    /// supports sequencers, because otherwise it would ignore the fence.
     pub async fn around<T>(
         &self,
         connect: &Connect,
@@ -430,7 +432,7 @@ impl Fence {
     }
 }
 
-/// A key or value for a person: as text where it is text.
+/// Formats a key or value for display, escaping it unless it is printable text.
 pub(crate) fn show(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.chars().any(|c| c.is_control() && c != '\n' && c != '\t') => {
@@ -440,7 +442,7 @@ pub(crate) fn show(bytes: &[u8]) -> String {
     }
 }
 
-/// The same where a line stands for one thing: nothing in it can look like another line.
+/// Like `show`, but also escapes newlines and tabs, so a value cannot forge another row.
 pub(crate) fn show_in_line(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),
@@ -448,7 +450,7 @@ pub(crate) fn show_in_line(bytes: &[u8]) -> String {
     }
 }
 
-/// Key and range end for "one key", "a prefix" or "from key on".
+/// Returns the key and range end for a single key, a prefix or an explicit range.
 pub(crate) fn bounds(key: &str, prefix: bool, end: Option<&str>) -> (Vec<u8>, Vec<u8>) {
     match (prefix, end) {
         (true, _) if key.is_empty() => (vec![0], vec![0]),
@@ -458,7 +460,7 @@ pub(crate) fn bounds(key: &str, prefix: bool, end: Option<&str>) -> (Vec<u8>, Ve
     }
 }
 
-/// A key or value for a program: what is no text is `{"base64": …}`.
+/// Converts a key or value to JSON. Invalid UTF-8 becomes `{"base64": …}`.
 fn text_or_base64(bytes: &[u8]) -> serde_json::Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => text.into(),

@@ -1,4 +1,4 @@
-//! What an election looks like from outside: who leads, and who stands.
+//! Observes an election's leader and candidates.
 
 use super::locks::unix_ms;
 use super::{Connect, show, show_in_line};
@@ -12,11 +12,11 @@ use synod_etcd_proto::v3electionpb;
 use synod_etcd_proto::v3electionpb::election_client::ElectionClient;
 use tonic::Code;
 
-/// Pause before an election is followed at another member.
+/// Delay before resuming the observation on another member.
 const AFTER_FAILURE: Duration = Duration::from_millis(200);
 
-/// Prints who leads whenever that changes, whichever members come and go; or once, with
-/// all who stand.
+/// Prints each leader change, surviving member failures. With `once`, prints the leader and all
+/// candidates, and returns.
 pub(crate) async fn follow(connect: &Connect, client: &Client, name: &str, once: bool) -> Outcome {
     let mut office = client.observe(name);
     let (mut told, mut reached) = (None, false);
@@ -110,7 +110,7 @@ fn json(seen: &v1::ElectionObserveResponse) -> serde_json::Value {
     serde_json::json!({ "leader": leader, "candidates": candidates })
 }
 
-/// On a server that has only etcd's elections.
+/// Fallback for servers that support only etcd's election API.
 async fn follow_etcds(connect: &Connect, name: &str, once: bool) -> Outcome {
     let mut client = ElectionClient::new(connect.open().await?);
     let request = v3electionpb::LeaderRequest { name: name.to_owned().into() };

@@ -1,9 +1,10 @@
-//! `synod txn resolve`: beside a database, brings to an end what was prepared there for a
-//! transaction that the cluster decides.
+//! `synod txn resolve`: resolves a database's prepared transactions according to the cluster's
+//! two-phase commit decisions.
 //!
-//! It ends only what it knows. A part is rolled back if its name ends with the mark of these keys, or
-//! if its transaction was seen here while it was undecided. A decision is forgotten if the database
-//! that has the parts says that this one is gone: a standby lists none, and another database has others.
+//! The resolver acts only on what it can attribute. It rolls back a prepared transaction only if
+//! the name ends with this prefix's marker, or if it saw the transaction undecided in this cluster.
+//! It deletes a decision only when the participant database no longer lists the prepared
+//! transaction: a standby lists none, and a different database lists others.
 
 use super::Connect;
 use crate::Outcome;
@@ -36,18 +37,18 @@ pub struct ResolveArgs {
     every: Option<u64>,
 }
 
-/// What the cluster says of a part.
+/// The cluster's decision on a prepared transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Decision {
     Commit,
     RollBack,
-    /// Whoever drives it still may decide.
+    /// Undecided; the coordinator may still decide.
     Open,
-    /// It may be another cluster's, or have its keys elsewhere.
+    /// May belong to another cluster or key prefix.
     Foreign,
 }
 
-/// The keys of all transactions, as they were at one moment.
+/// A consistent snapshot of all transaction keys.
 struct Known<'a> {
     args: &'a ResolveArgs,
     keys: BTreeMap<Bytes, Entry>,
@@ -58,7 +59,7 @@ impl Known<'_> {
         self.keys.contains_key(key.as_bytes())
     }
 
-    /// `seen`: the transaction was undecided here when it was last looked at.
+    /// Returns the decision for `id`. `seen` means it was undecided here at the last poll.
     fn decision(&self, id: &str, seen: bool) -> Decision {
         let prefix = &self.args.prefix;
         let mark = self.keys.get(outside_mark(prefix).as_bytes());
@@ -75,7 +76,7 @@ impl Known<'_> {
         }
     }
 
-    /// Transactions whose part here is to be committed.
+    /// Returns the IDs of transactions to be committed in this database.
     fn decided(&self) -> impl Iterator<Item = &str> {
         self.keys.keys().filter_map(|key| {
             let key = std::str::from_utf8(key).ok()?.strip_prefix(&self.args.prefix)?;
@@ -85,20 +86,20 @@ impl Known<'_> {
     }
 }
 
-/// What a database says that can write.
+/// The state of a writable database.
 struct Database {
-    /// No other one has the same.
+    /// The database's unique identity.
     is: String,
-    /// The names of what is prepared.
+    /// The names of its prepared transactions.
     prepared: BTreeSet<String>,
 }
 
-/// Reads the answers to [`ResolveArgs::database`].
+/// Parses the output of the queries in [`ResolveArgs::database`].
 fn database(name: &str, said: &str) -> Outcome<Database> {
     let mut lines = said.lines();
     match lines.next() {
         Some("f") => {}
-        // It lists nothing, whatever the primary has.
+        // A standby lists no prepared transactions, even if the primary has some.
         Some("t") => {
             return Err(format!(
                 "the server that answers for {name} is a standby or recovers: it does not know what is prepared"
@@ -117,7 +118,7 @@ impl ResolveArgs {
         loop {
             let done = self.look(&client, connect.json(), &mut open).await;
             let Some(seconds) = self.every else { return done };
-            // A database or cluster that is away comes back.
+            // The database or cluster may be down only temporarily, so keep polling.
             if let Err(why) = done {
                 synod_agent::note(&why);
             }
@@ -125,9 +126,9 @@ impl ResolveArgs {
         }
     }
 
-    /// `open`: parts that waited for their decision when it last looked.
+    /// Runs one pass. `open` tracks the prepared transactions undecided at the last pass.
     async fn look(&self, client: &Client, json: bool, open: &mut BTreeSet<String>) -> Outcome {
-        // The decisions first: a part that is not there afterwards has come to its end.
+        // Read decisions first: a transaction that is absent afterwards has been resolved.
         let before = self.known(client).await?;
         let database = self.database().await?;
         let known = self.known(client).await?;
@@ -141,7 +142,7 @@ impl ResolveArgs {
             }
             let decision = known.decision(id, open.contains(name));
             if decision != Decision::Foreign && !is_right {
-                // From now on it is the one that the name means.
+                // Bind the name to this database from now on.
                 let place = Change::Put(self.place(), database.is.clone().into(), 0);
                 self.write(client, place).await?;
                 is_right = true;
@@ -185,9 +186,9 @@ impl ResolveArgs {
         Ok(())
     }
 
-    /// Ends a part, or finds that somebody else has ended it, by the same decision.
+    /// Commits or rolls back. Succeeds too if another process already applied the decision.
     async fn end(&self, how: &str, name: &str) -> Outcome {
-        // Its name holds nothing but letters, digits, `_` and `-`.
+        // The name contains only letters, digits, `_` and `-`.
         let ended = self.psql(&[&format!("{how} PREPARED '{name}'")]).await;
         match ended {
             Err(why) if self.database().await?.prepared.contains(name) => Err(why),
@@ -195,10 +196,10 @@ impl ResolveArgs {
         }
     }
 
-    /// What the database is, and what is prepared there.
+    /// Queries the database's identity and prepared transactions.
     async fn database(&self) -> Outcome<Database> {
-        // In one connection, and in this order: a standby that becomes the primary between the first
-        // and the last is not taken for one.
+        // Use one connection and this order, so that a standby promoted between the queries is not
+        // mistaken for a primary.
         let said = self.psql(&[
             "SELECT pg_is_in_recovery()",
             "SELECT system_identifier || '-' || oid FROM pg_control_system(), pg_database \
@@ -213,12 +214,12 @@ impl ResolveArgs {
         Ok(Known { args: self, keys })
     }
 
-    /// The key that says which database has the parts of this name. Databases have no `/` in theirs.
+    /// Returns the key that binds this name to a database identity. Database names contain no `/`.
     fn place(&self) -> String {
         format!("{}/{}/at", outside_mark(&self.prefix), self.name)
     }
 
-    /// The part has come to its end.
+    /// Deletes the commit decision of a resolved transaction.
     async fn forget(&self, client: &Client, id: &str) -> Outcome {
         let key = outside_key(&self.prefix, id, Some(&self.name));
         self.write(client, Change::Delete(key)).await
@@ -229,10 +230,10 @@ impl ResolveArgs {
         client.write_if(none, vec![change], None).await.map(drop).map_err(|e| e.to_string())
     }
 
-    /// Runs these statements in one connection, one after another.
+    /// Runs the statements in order on one connection.
     async fn psql(&self, statements: &[&str]) -> Outcome<String> {
         let mut psql = Command::new("psql");
-        // No startup file, no decoration, and an error ends it.
+        // No startup file, plain output, and stop on the first error.
         psql.args(["-X", "-A", "-t", "-q", "-v", "ON_ERROR_STOP=1", "-d", &self.postgres]);
         psql.args(statements.iter().flat_map(|statement| ["-c", statement]));
         psql.stdin(Stdio::null()).kill_on_drop(true);

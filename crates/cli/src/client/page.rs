@@ -1,4 +1,4 @@
-//! Pages of a node, over HTTP/1.1.
+//! HTTP/1.1 GET requests to nodes.
 
 use super::Connect;
 use std::time::Duration;
@@ -7,18 +7,18 @@ use synod_client::{Page, read_page};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-/// A node that has not answered for so long is not waited for alone.
+/// Delay before also trying the next node (a hedged request).
 const NEXT_AFTER: Duration = Duration::from_millis(300);
 
-/// The text of a page, if there is one; asked for no longer than two seconds.
+/// Returns the body of a 200 response, with a two-second timeout.
 pub(super) async fn page(url: &str, path: &str) -> Option<String> {
     let got = tokio::time::timeout(Duration::from_secs(2), get(url, path)).await;
     let (status, body) = got.ok()?.ok()?;
     (status == 200).then_some(body)
 }
 
-/// Asks the nodes for a page, each a moment after the one before: one may hang. The endpoint of the
-/// first whose answer `take` accepts, and what it made of it; `Err`: why none, a line for each.
+/// Sends staggered requests to all nodes, since one may hang. Returns the endpoint and result of
+/// the first response that `take` accepts, or one error per endpoint.
 pub(crate) async fn first<T>(
     connect: &Connect,
     path: &str,
@@ -48,7 +48,8 @@ pub(crate) async fn first<T>(
     Err(refused)
 }
 
-/// Why a node does not show a page to this user, if that is so. `right` is what he needs to read.
+/// Explains an authorization or rate-limit status. `right` is the key the user must be able to
+/// read.
 pub(crate) fn refusal(status: u16, says: &str, right: &str) -> Option<String> {
     let says = says.trim_end();
     match status {
@@ -60,18 +61,18 @@ pub(crate) fn refusal(status: u16, says: &str, right: &str) -> Option<String> {
     }
 }
 
-/// Status and text of a page.
+/// Returns the response's status and text.
 pub(super) async fn get(url: &str, path: &str) -> std::io::Result<(u16, String)> {
     let (status, _, body) = get_bytes(url, path).await?;
     String::from_utf8(body).map(|body| (status, body)).map_err(std::io::Error::other)
 }
 
-/// Status, headers and bytes of a page.
+/// Returns the response's status, headers and body.
 pub(crate) async fn get_bytes(url: &str, path: &str) -> std::io::Result<Page> {
     access().get(url, path).await
 }
 
-/// The same of a program that is no node of the cluster, and is told no password.
+/// Like `get`, but sends no credentials. Use it for servers that are not cluster nodes.
 pub(super) async fn get_plain(address: &str, path: &str) -> std::io::Result<(u16, String)> {
     let (status, _, body) =
         read_page(TcpStream::connect(address).await?, address, path, "").await?;

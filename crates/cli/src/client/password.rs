@@ -1,19 +1,19 @@
-//! A new password, read so that it shows neither on the screen nor in a list of processes.
+//! Reads a new password without exposing it on screen or in the process list.
 
 use crate::Outcome;
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
 use std::io::{BufRead, Read, stdin};
 
-/// Far more than any hash of passwords looks at.
+/// Input limit, far more than any password hash uses.
 const BYTES_MAX: u64 = 4_096;
 
-/// Asks twice on a terminal; elsewhere it takes the first line of standard input.
+/// Prompts twice on a terminal; otherwise reads the first line of stdin.
 pub(super) fn read(user: &str) -> Outcome<String> {
     let password = match tcgetattr(stdin()) {
         Err(_) => line()?,
         Ok(usual) => {
             let mut hidden = usual.clone();
-            // Ctrl-C ends the line instead of the process, which would leave the terminal silent.
+            // Make Ctrl-C end the line. Killing the process would leave echo disabled.
             hidden.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
             hidden.special_codes[SpecialCodeIndex::VEOL] =
                 usual.special_codes[SpecialCodeIndex::VINTR];
@@ -34,7 +34,7 @@ fn twice(user: &str, interrupt: u8) -> Outcome<String> {
     let ask = |question: &str| {
         eprint!("{question}: ");
         let mut typed = [0; BYTES_MAX as usize];
-        // A terminal gives one line at a time.
+        // A terminal returns one line per read.
         let length = stdin().read(&mut typed).map_err(unreadable)?;
         eprintln!();
         match typed[..length].strip_suffix(b"\n") {

@@ -1,4 +1,4 @@
-//! Queries of the series that a node keeps, and what it scrapes.
+//! `synod query` and `synod targets`: PromQL queries and scrape targets.
 
 use super::{Connect, page, silent, table};
 use crate::Outcome;
@@ -8,9 +8,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use synod_agent::line;
 use synod_door_prom::NODE;
 
-/// Steps of a range that names no step: as many as fit a line.
+/// Default number of steps in a range query, chosen to fit one line.
 const STEPS: f64 = 60.0;
-/// Values of a series that are drawn.
+/// Maximum number of points drawn per series.
 const STEPS_MAX: usize = 11_001;
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
@@ -40,14 +40,14 @@ pub struct TargetsArgs {
     connect: Connect,
 }
 
-/// As PromQL writes it; s.
+/// Parses a PromQL duration into seconds.
 fn length(text: &str) -> Result<f64, String> {
     let ms = synod_promql::duration(text).filter(|ms| *ms > 0);
     ms.map(|ms| ms as f64 / 1_000.0)
         .ok_or_else(|| format!("{text:?} is no duration such as 15s or 1h30m"))
 }
 
-/// `data` of an answer of the first endpoint that has one; what it does not hold is told.
+/// Returns `data` from the first endpoint that responds, and prints any warnings.
 pub(super) async fn ask(
     connect: &Connect,
     path: &str,
@@ -60,7 +60,7 @@ pub(super) async fn ask(
     Ok(data)
 }
 
-/// The same, with the warnings.
+/// Like `ask`, but returns the warnings.
 pub(super) async fn ask_noted(
     connect: &Connect,
     path: &str,
@@ -72,7 +72,7 @@ pub(super) async fn ask_noted(
     }
     let path = format!("{path}?{}", form.finish());
     let take = |status, text: String| match status {
-        // It has no series yet.
+        // This node has no series yet.
         503 => Err(text.trim_end().to_owned()),
         _ => Ok((status, text)),
     };
@@ -129,7 +129,7 @@ pub(super) fn word(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// A series as PromQL writes it.
+/// Formats a series' labels in PromQL notation.
 fn name_of(series: &Value) -> String {
     let labels = series["metric"].as_object().into_iter().flatten();
     synod_promql::Labels::new(labels.map(|(n, v)| (&**n, word(v)))).to_string()
@@ -147,12 +147,12 @@ fn print_table(found: &[Value]) {
     }
 }
 
-/// A native histogram as PromQL's documents write one: each bucket with its bounds.
+/// Formats a native histogram as the PromQL docs do, with each bucket's bounds.
 fn histogram_text(histogram: &Value) -> String {
     let (count, sum) = (word(&histogram["count"]), word(&histogram["sum"]));
     let mut text = format!("{{count:{count}, sum:{sum}");
     for bucket in histogram["buckets"].as_array().into_iter().flatten() {
-        // The rule says which of the bounds are within.
+        // The boundary rule says which bounds are inclusive.
         let (open, close) = match bucket[0].as_u64() {
             Some(0) => ('(', ']'),
             Some(1) => ('[', ')'),
@@ -165,19 +165,19 @@ fn histogram_text(histogram: &Value) -> String {
     text + "}"
 }
 
-/// The moments of a range, s.
+/// The start and step of a range query, in seconds.
 struct Steps {
     start: f64,
     each: f64,
 }
 
 impl Steps {
-    /// The values in their places; NaN where there is none.
+    /// Aligns samples to steps, filling gaps with NaN.
     fn place(&self, found: impl Iterator<Item = (f64, f64)>) -> Vec<f64> {
         let mut values = Vec::new();
         for (at, value) in found {
             let place = ((at - self.start) / self.each).round().max(0.0) as usize;
-            // An answer has no more places than the server allows steps.
+            // A response cannot exceed the server's step limit.
             if place >= values.len() && place < STEPS_MAX {
                 values.resize(place + 1, f64::NAN);
             }
@@ -196,7 +196,7 @@ fn print_range(series: &Value, steps: &Steps) {
         steps.place(found)
     };
     let values = match series["histograms"].is_array() {
-        // A picture can show how many observations there are.
+        // Plot the number of observations.
         true => each("histograms", |histogram| &histogram["count"]),
         false => each("values", |value| value),
     };
@@ -205,13 +205,13 @@ fn print_range(series: &Value, steps: &Steps) {
         finite().fold((f64::INFINITY, f64::NEG_INFINITY), |(l, m), v| (l.min(v), m.max(v)));
     line!("{}", name_of(series));
     let last = values.last().copied().unwrap_or(f64::NAN);
-    // Bars of positive values begin at 0: half as much is half as high.
+    // Start the scale at 0 for positive values, so bar heights are proportional.
     let bars = spark(&values, least.min(0.0), most);
     let what = if series["histograms"].is_array() { "counts of histograms: " } else { "" };
     line!("  {bars}  {what}{} to {}, last {}", short(least), short(most), short(last));
 }
 
-/// Four digits tell enough beside a picture.
+/// Formats a number with about four significant digits.
 fn short(v: f64) -> String {
     if v == v.trunc() || !v.is_finite() {
         return v.to_string();
@@ -220,7 +220,7 @@ fn short(v: f64) -> String {
     format!("{v:.digits$}")
 }
 
-/// A line of bars, one a value.
+/// Renders a sparkline with one bar per value.
 pub(super) fn spark(values: &[f64], least: f64, most: f64) -> String {
     let bar = |v: &f64| {
         if !v.is_finite() {

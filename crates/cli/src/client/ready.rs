@@ -1,11 +1,10 @@
-//! `synod status --ready`: a health check for images and units that have no other program.
+//! `synod status --ready`: a readiness probe for images and units that have no other tools.
 
 use super::{Connect, page, silent};
 use crate::Outcome;
 use std::time::Duration;
 
-/// Asks the first endpoint that can be reached, and no other: a node that is not ready must not
-/// pass for one that is.
+/// Probes only the first reachable endpoint, so a ready node cannot mask an unready one.
 pub(super) async fn check(connect: &Connect) -> Outcome {
     let within = Duration::from_secs(connect.timeout);
     let mut failed = Vec::new();
@@ -27,7 +26,7 @@ pub(super) async fn check(connect: &Connect) -> Outcome {
     Err(silent(&failed))
 }
 
-/// The checks that failed, of a page that lists all.
+/// Extracts the failed checks from a `/readyz` response.
 fn why(checks: &str) -> String {
     let failed: Vec<_> = checks.lines().filter_map(|line| line.strip_prefix("[-]")).collect();
     if failed.is_empty() { checks.trim().to_owned() } else { failed.join("; ") }

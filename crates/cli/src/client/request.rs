@@ -1,4 +1,4 @@
-//! `synod explain request`: which way a request took through a load balancer, and why.
+//! `synod explain request`: shows how the load balancer routed a request, and why.
 
 use super::page::get_plain;
 use super::{Connect, Format};
@@ -7,7 +7,7 @@ use serde_json::Value;
 use std::time::Duration;
 use synod_agent::printable;
 
-/// Asks the proxy that has its pages there.
+/// Fetches and prints the request's trace from the admin address `proxy`.
 pub(crate) async fn explain(connect: &Connect, proxy: &str, id: &str) -> Outcome {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.~".contains(&b);
     let id: String = id
@@ -37,7 +37,7 @@ pub(crate) async fn explain(connect: &Connect, proxy: &str, id: &str) -> Outcome
     Ok(())
 }
 
-/// Hosts, paths and reasons may hold anything: they are printed escaped.
+/// Formats a trace as text. Hosts, paths and reasons are untrusted, so they are escaped.
 fn words(told: &Value) -> String {
     let text = |of: &Value, name: &str| printable(of[name].as_str().unwrap_or_default());
     let ms = |of: &Value, name: &str| of[name].as_f64().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! `synod route`: which service the load balancer sends the requests for a host or a path to.
+//! `synod route`: manages the load balancer's routes from hosts and paths to services.
 
 use super::{Connect, table};
 use crate::Outcome;
@@ -78,7 +78,7 @@ impl RouteCommand {
     }
 }
 
-/// The same, unless another service has them.
+/// Creates a route if it is missing. Fails if it points to another service.
 pub(crate) async fn take(client: &Client, place: &str, service: &str) -> Outcome {
     let goal = client.get(&route_key(place)?).await.map_err(|e| e.to_string())?;
     match goal.and_then(|goal| serde_json::from_slice::<Goal>(&goal).ok()) {
@@ -90,7 +90,7 @@ pub(crate) async fn take(client: &Client, place: &str, service: &str) -> Outcome
     }
 }
 
-/// Sends the requests for a host, or for a part of its paths, to a service.
+/// Routes a host, or a path prefix on it, to a service.
 async fn set(client: &Client, place: &str, service: &str, strip: bool) -> Outcome {
     synod_coord::check_service_name("service", service)?;
     let value = serde_json::to_vec(&Goal { service: service.into(), strip });

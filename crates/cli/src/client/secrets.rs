@@ -39,7 +39,7 @@ impl SecretsArgs {
     pub(crate) async fn run(self) -> Outcome {
         let (endpoint, mut state) = status(&self.connect).await?;
         if let SecretsCommand::Rotate { lost_key } = self.what {
-            // Only one node is asked, so that one command never rotates twice.
+            // Send the request to one node only, so a command never rotates twice.
             let within = Duration::from_secs(self.connect.timeout);
             let done = tokio::time::timeout(within, rotate(&endpoint, lost_key)).await;
             state =
@@ -102,7 +102,7 @@ async fn rotate(endpoint: &str, lost_key: bool) -> Outcome<String> {
     if succeeded { Ok(text) } else { Err(text) }
 }
 
-/// Makes the nodes that keep objects catch up. Fails in a cluster without objects.
+/// Makes the object storage nodes catch up. Fails in a cluster without object storage.
 async fn confirm(connect: &Connect) -> Outcome {
     let client = synod_agent::access::connect(&connect.endpoints).await?;
     crate::object::confirm_rotation(&client).await.map(drop)

@@ -1,4 +1,4 @@
-//! `synod service`: instances of services, their health, and which is active.
+//! `synod service`: service registration, health and failover.
 
 use super::locks::bounded;
 use super::{Connect, show_in_line, table};
@@ -14,7 +14,7 @@ use synod_client::{Client, Error, Instance};
 use synod_coord::{ServiceMode, check_service_name};
 use tonic::Code;
 
-/// Exit code of a command that the cluster did not answer (as sysexits.h has it).
+/// Exit code when the cluster does not respond (`EX_UNAVAILABLE`).
 const NO_ANSWER: i32 = 69;
 
 /// Arguments of `synod service`.
@@ -145,7 +145,7 @@ struct Register {
 }
 
 impl ServiceArgs {
-    /// Whether it is the agent of an instance, which goes on without a reader.
+    /// Returns whether this runs an instance's agent, which must continue if stdout is closed.
     pub(crate) fn registers(&self) -> bool {
         matches!(self.what, ServiceCommand::Register(_))
     }
@@ -196,8 +196,8 @@ impl ServiceArgs {
     }
 }
 
-/// Makes a call; a cluster that does not answer ends the program with a code of its own,
-/// for those who must tell it from an answer that is no.
+/// Makes a call. If the cluster does not respond, exits with `NO_ANSWER`, so that scripts can tell
+/// an outage from a negative result.
 async fn answered<T>(within: Duration, call: impl Future<Output = Result<T, Error>>) -> Outcome<T> {
     let why = match tokio::time::timeout(within, call).await {
         Ok(Err(e @ Error::Unavailable(_))) => e.to_string(),
@@ -246,7 +246,7 @@ async fn list(connect: &Connect, client: &Client, name: Option<&str>) -> Outcome
     Ok(())
 }
 
-/// An instance's health.
+/// Formats an instance's health.
 fn in_words(i: &Instance) -> String {
     match (&i.silent, i.record.healthy) {
         (Some(why), _) => format!("silent: {}", show_in_line(why.as_bytes())),
@@ -281,7 +281,7 @@ async fn failover(
     to: Option<&str>,
     within: Duration,
 ) -> Outcome {
-    // Whether the cluster answers is known before it is waited for.
+    // Check that the cluster responds before starting the longer wait.
     answered(connect.within(), client.service_health(name)).await?;
     let at_most = within.saturating_add(connect.within());
     let (after, token) = answered(at_most, client.failover(name, to, within)).await?;

@@ -1,4 +1,4 @@
-//! How the cluster stands, member by member.
+//! `synod status`: prints the status of each member.
 
 use super::page::page;
 use super::{Connect, Format, endpoint, explain};
@@ -25,10 +25,10 @@ pub struct StatusArgs {
 struct Line {
     member: pb::Member,
     status: Option<pb::StatusResponse>,
-    /// Of the leader: since when it leads, and why it stood for election.
+    /// For the leader: when it was elected, and why it started the election.
     why: Option<String>,
     protocol: Option<String>,
-    /// What it thinks of its peers, as its page tells.
+    /// The member's view of its peers, from `/synod/cell`.
     peers: Vec<Value>,
 }
 
@@ -38,10 +38,10 @@ impl StatusArgs {
             return super::ready::check(&self.connect).await;
         }
         let mut client = ClusterClient::new(self.connect.open().await?);
-        // Not linearizable: the answer must come without a quorum too.
+        // Not linearizable, so that it works without a quorum.
         let list = self.connect.call(client.member_list(pb::MemberListRequest::default())).await?;
         let looks: Vec<_> = list.members.into_iter().map(|m| tokio::spawn(look(m))).collect();
-        // Another etcd has no diagnosis.
+        // A plain etcd server has no diagnosis.
         let found = match self.connect.output {
             Format::Text => explain::ask(&self.connect, "/synod/diagnosis").await.ok(),
             Format::Json => None,
@@ -67,7 +67,7 @@ impl StatusArgs {
     }
 }
 
-/// Whether all is well, and what may become wrong: from the diagnosis, or by who answers.
+/// Returns the diagnosis's summary and warnings, or else a count of responding nodes.
 fn verdict(found: Option<&Value>, lines: &[Line]) -> Vec<String> {
     let Some(found) = found else {
         let up: Vec<&pb::StatusResponse> = lines.iter().filter_map(|l| l.status.as_ref()).collect();
@@ -90,7 +90,7 @@ async fn look(member: pb::Member) -> Line {
         let asked = client.status(pb::StatusRequest {});
         if let Ok(Ok(status)) = tokio::time::timeout(Duration::from_secs(2), asked).await {
             let status = status.into_inner();
-            // An address such as localhost leads each member, and this command, to itself.
+            // An address such as localhost may reach a different member.
             if status.header.as_ref().is_some_and(|h| ![0, line.member.id].contains(&h.member_id)) {
                 continue;
             }
@@ -108,12 +108,12 @@ async fn look(member: pb::Member) -> Line {
     line
 }
 
-/// Only Synod has this page; another etcd's members are shown without it.
+/// Fetches the reason for the last election. Returns `None` for plain etcd members.
 async fn leadership_reason(url: &str, term: u64) -> Option<String> {
     reason_of(&page(url, "/synod/leadership").await?, term)
 }
 
-/// From a leader's events, the newest first: when it won this term, and why it asked for it.
+/// Finds when and why the leader won `term`. The events are ordered newest first.
 fn reason_of(events: &str, term: u64) -> Option<String> {
     let won = events.lines().find(|l| l.contains(&format!(": leads term {term} ")))?;
     let (ago, won) = won.split_once(": ")?;
@@ -126,8 +126,7 @@ fn reason_of(events: &str, term: u64) -> Option<String> {
     Some(format!("{won} since {}{why}", ago.trim_end_matches(" ago")))
 }
 
-/// What the member's cell runs and what it thinks of its peers; of another etcd it is
-/// not known.
+/// Fetches the member's protocol and view of its peers. Returns `None` for plain etcd.
 async fn cell(url: &str) -> Option<Value> {
     serde_json::from_str(&page(url, "/synod/cell").await?).ok()
 }

@@ -1,30 +1,30 @@
-//! What people read: columns as wide as they need, and lines as long as the terminal is wide.
+//! Table layout and word wrapping for terminal output.
 
 use std::io::IsTerminal;
 use synod_agent::printable;
 
-/// Width where no terminal says.
+/// Default width when the terminal's is unknown.
 const WIDTH: usize = 100;
 
-/// Columns of the terminal.
+/// Returns the terminal's width in columns.
 pub(super) fn width() -> usize {
     let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok();
     size.map(|s| usize::from(s.ws_col)).filter(|w| *w >= 40).unwrap_or(WIDTH)
 }
 
-/// Lines of the terminal.
+/// Returns the number of usable terminal rows.
 pub(super) fn height() -> usize {
     let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok();
     size.map(|s| usize::from(s.ws_row)).filter(|rows| *rows > 1).map_or(usize::MAX, |rows| rows - 1)
 }
 
-/// Prints rows. A terminal gets headings above them; a script that cuts columns does not.
+/// Prints a table. Headings are printed only to a terminal, so scripts get just the rows.
 pub(crate) fn print<const N: usize>(headings: [&str; N], rows: &[[String; N]]) {
     let headings = std::io::stdout().is_terminal().then_some(headings);
     lines(headings, rows).iter().for_each(|line| println!("{line}"));
 }
 
-/// Rows as lines. Whatever stands in a cell, a row stays one line.
+/// Formats each row as exactly one line, escaping the cells.
 pub(super) fn lines<const N: usize>(
     headings: Option<[&str; N]>,
     rows: &[[String; N]],
@@ -47,7 +47,7 @@ pub(super) fn lines<const N: usize>(
     all.iter().map(line).collect()
 }
 
-/// Cuts a text between its words into lines of this width; all but the first are indented.
+/// Word-wraps text to `width`, indenting all lines but the first.
 pub(super) fn wrap(text: &str, width: usize, indent: usize) -> Vec<String> {
     let mut lines = vec![String::new()];
     for word in text.split(' ') {

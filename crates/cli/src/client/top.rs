@@ -1,5 +1,5 @@
-//! `synod top`: the cluster, live, from the series of whichever node answers. It needs no
-//! quorum; what nobody saw is left blank.
+//! `synod top`: a live view of the cluster, from the metrics of any node that responds. It needs no
+//! quorum, and shows missing data as unknown.
 
 use super::alerts::urgency;
 use super::explain::ask;
@@ -16,9 +16,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{Receiver, channel};
 
-/// What a line of bars shows, s.
+/// Time span of a sparkline, in seconds.
 const PAST: f64 = 60.0;
-/// Values that are shown as they are, by node.
+/// Query for the per-node metrics that are shown as raw values.
 const NOW: &str = "{__name__=~\"node_status|etcd_server_(is_leader|id|proposals_(committed|applied)_total)|\
     synod_(consensus_(term|role|peer_lag_entries)|peer_connected)|process_resident_memory_bytes|\
     etcd_debugging_mvcc_(watcher_total|current_revision)\",job=\"synod-etcd\"}";
@@ -26,7 +26,7 @@ const PUTS: &str =
     "sum by (node) (rate(grpc_server_handled_total{grpc_method=\"Put\",grpc_code=\"OK\"}[10s]))";
 const READS: &str = "sum by (node) (rate(etcd_mvcc_range_total[10s]))";
 const CPU: &str = "sum by (node) (rate(process_cpu_seconds_total{job=\"synod-etcd\"}[10s]))";
-/// Kinds of requests that are shown of each node.
+/// Number of top request sources shown per node.
 const ASKS: usize = 3;
 const SYNC: &str = "histogram_quantile(0.99, sum by (node, le) \
     (rate(etcd_disk_wal_fsync_duration_seconds_bucket[30s])))";
@@ -79,7 +79,7 @@ impl TopArgs {
     }
 }
 
-/// The terminal's second screen, until it is dropped. Keys are read as they are typed.
+/// Guard for the terminal's alternate screen and unbuffered key input.
 struct Screen(Option<Termios>);
 
 impl Screen {
@@ -105,7 +105,7 @@ impl Drop for Screen {
     }
 }
 
-/// Tells when somebody types a q. The thread waits for keys as long as the process lives.
+/// Returns a channel that fires when the user types `q`. Its thread may block until exit.
 fn typed_q() -> Receiver<()> {
     let (tell, told) = channel(1);
     std::thread::spawn(move || {
@@ -117,10 +117,10 @@ fn typed_q() -> Receiver<()> {
     told
 }
 
-/// Over what stood there, line by line: no flicker.
+/// Overwrites the screen line by line to avoid flicker.
 fn draw(text: &str) {
     let mut out = String::from("\x1b[H");
-    // One more would move the first out of sight.
+    // An extra line would scroll the first off the screen.
     for line in text.lines().take(table::height()) {
         let _ = write!(out, "{line}\x1b[K\r\n");
     }
@@ -129,7 +129,7 @@ fn draw(text: &str) {
     let _ = std::io::stdout().flush();
 }
 
-/// What is known of a node.
+/// One node's metrics.
 #[derive(Default)]
 struct Node {
     up: Option<f64>,
@@ -146,7 +146,7 @@ struct Node {
     sync: Option<f64>,
 }
 
-/// An alert: the most urgent first.
+/// An alert, ordered most urgent first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Alert {
     urgency: u8,
@@ -155,19 +155,19 @@ struct Alert {
     says: String,
 }
 
-/// What one look found.
+/// The result of one poll.
 #[derive(Default)]
 struct Seen {
     cluster: String,
     nodes: BTreeMap<String, Node>,
     leader: Option<String>,
-    /// By id: entries that a member lacks, as the leader knows it.
+    /// Replication lag in entries by member ID, as the leader reports it.
     lags: BTreeMap<String, f64>,
     term: f64,
     revision: f64,
     puts: Vec<f64>,
     reads: Vec<f64>,
-    /// Who asks for most: the node, and what it tells of them.
+    /// The busiest clients, as pairs of node name and request statistics.
     asks: Vec<(String, Value)>,
     alerts: Vec<Alert>,
     warnings: BTreeSet<String>,
@@ -227,14 +227,14 @@ impl Seen {
         Ok(seen)
     }
 
-    /// Entries that a node lacks, or has and did not apply.
+    /// Returns the number of entries that a node has not received or not applied.
     fn behind(&self, node: &Node) -> Option<f64> {
         let waiting = node.committed.zip(node.applied).map(|(c, a)| (c - a).max(0.0));
         let lacks = self.lags.get(&node.id).copied();
         lacks.map(|l| l + waiting.unwrap_or(0.0)).or(waiting)
     }
 
-    /// As JSON, in base units; what nobody saw is null.
+    /// Converts to JSON in base units. Missing values are null.
     fn json(&self) -> Value {
         let of = |(name, node): (&String, &Node)| {
             let links: BTreeMap<&str, bool> =
@@ -272,7 +272,7 @@ impl Seen {
         })
     }
 
-    /// Keeps the warnings of an answer.
+    /// Records a response's warnings and returns its data.
     fn note<T>(&mut self, (data, warnings): Noted<T>) -> T {
         self.warnings.extend(warnings);
         data
@@ -307,10 +307,10 @@ impl Seen {
     }
 }
 
-/// An answer, and what it does not hold.
+/// A response and its warnings.
 type Noted<T> = (T, Vec<String>);
 
-/// Labels and value of each series now.
+/// Runs an instant query and returns each series' labels and value.
 async fn instant(connect: &Connect, query: &str) -> Outcome<Noted<Vec<(Value, f64)>>> {
     let params = [("query", query.to_owned())];
     let (data, warnings) = ask_noted(connect, "/api/v1/query", &params).await?;
@@ -319,7 +319,7 @@ async fn instant(connect: &Connect, query: &str) -> Outcome<Noted<Vec<(Value, f6
     Ok((found.iter().filter_map(one).collect(), warnings))
 }
 
-/// The sum over all nodes, over the last minute.
+/// Returns the sum across nodes for each second of the last minute.
 async fn past(connect: &Connect, query: &str) -> Outcome<Noted<Vec<f64>>> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
     let params = [
@@ -333,7 +333,7 @@ async fn past(connect: &Connect, query: &str) -> Outcome<Noted<Vec<f64>>> {
     Ok((values.iter().filter_map(|v| word(&v[1]).parse().ok()).collect(), warnings))
 }
 
-/// Titles of the columns, and how wide they are; numbers stand at the right.
+/// Column titles and widths. Numbers are right-aligned.
 const COLUMNS: [(&str, usize); 10] = [
     ("node", 10),
     ("role", 12),
@@ -346,11 +346,11 @@ const COLUMNS: [(&str, usize); 10] = [
     ("watches", 8),
     (" reaches", 8),
 ];
-/// Columns with names.
+/// Indexes of the left-aligned text columns.
 const NAMES: [usize; 3] = [0, 1, 9];
 
-/// The picture, each line no wider than this. What does not fit goes to the next line or is left out
-/// whole: a part of a number would be another number.
+/// Renders a frame at most `width` columns wide. Content is wrapped or dropped whole, because a
+/// truncated number would be misleading.
 fn frame(seen: &Seen, width: usize) -> String {
     let up = seen.nodes.values().filter(|n| n.up == Some(1.0)).count();
     let leader = seen.leader.as_deref().map_or("no leader".to_owned(), |l| format!("leader {l}"));
@@ -400,13 +400,13 @@ fn frame(seen: &Seen, width: usize) -> String {
         lines.extend(table::wrap(&format!("{state:<8} {name}: {says}"), width, 9));
     }
     lines.extend(seen.warnings.iter().flat_map(|warning| table::wrap(warning, width, 2)));
-    // What others named must not steer this terminal.
+    // Replace control characters, so that untrusted names cannot control the terminal.
     let shown = |c: char| if c.is_control() { '?' } else { c };
     let cut = |line: String| line.chars().take(width).map(shown).collect::<String>() + "\n";
     lines.into_iter().map(cut).collect()
 }
 
-/// As many cells of a row as fit.
+/// Formats as many of a row's cells as fit.
 fn columns(cells: &[String; COLUMNS.len()], width: usize) -> String {
     let mut line = String::new();
     for (i, (cell, (_, wide))) in cells.iter().zip(COLUMNS).enumerate() {

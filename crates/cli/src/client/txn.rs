@@ -1,4 +1,4 @@
-//! `synod txn`: conditions and operations as words.
+//! `synod txn`: runs, lists and explains transactions.
 
 use super::{Connect, Fence, TRY_AGAIN, kv_json, show, show_in_line};
 use super::{outside, txn_text};
@@ -41,7 +41,7 @@ pub struct TxnArgs {
     connect: Connect,
 }
 
-/// An id's digits.
+/// Number of hex digits in a transaction ID.
 const ID_DIGITS: usize = 32;
 
 #[derive(Subcommand)]
@@ -52,7 +52,7 @@ enum TxnCommand {
     Resolve(outside::ResolveArgs),
 }
 
-/// Prints what the member that was asked knows.
+/// Prints the pending cross-cell transactions known to the contacted member.
 async fn list(c: &Connect) -> Outcome {
     let mut client = TransactionClient::new(c.open().await?);
     let all = c.call(client.list(v1::TransactionListRequest {})).await?.transactions;
@@ -68,7 +68,7 @@ async fn list(c: &Connect) -> Outcome {
     Ok(())
 }
 
-/// `synod explain txn`: what a transaction over several cells waits for.
+/// Runs `synod explain txn`, which shows what a cross-cell transaction is waiting for.
 pub(super) async fn explain(c: &Connect, id: &str) -> Outcome {
     let mut client = TransactionClient::new(c.open().await?);
     let all = c.call(client.list(v1::TransactionListRequest {})).await?.transactions;
@@ -103,7 +103,7 @@ pub(super) async fn explain(c: &Connect, id: &str) -> Outcome {
 }
 
 impl TxnArgs {
-    /// What the options say, or the text on standard input.
+    /// Builds the request from the flags, or else from stdin.
     fn request(&self) -> Outcome<pb::TxnRequest> {
         let ops = |list: &[String]| list.iter().map(|t| operation(t)).collect::<Outcome<Vec<_>>>();
         let mut request = pb::TxnRequest {
@@ -141,11 +141,11 @@ impl TxnArgs {
         let request = self.fence.around(&self.connect, &channel, request).await?;
         let mut again =
             tonic::Request::new(v1::TransactionRequest { txn: Some(request.get_ref().clone()) });
-        // The sequencer stands there.
+        // The metadata carries the sequencer.
         again.metadata_mut().clone_from(request.metadata());
         let done = async {
             match KvClient::new(channel.clone()).txn(request).await {
-                // Its keys lie in several cells, which etcd's call does not know.
+                // The keys span several cells, which etcd's Txn call does not support.
                 Err(status) if status.metadata().contains_key(OVER_CELLS_HEADER) => {
                     let done = TransactionClient::new(channel.clone()).run(again).await?;
                     Ok(done.map(|done| (done.succeeded, done.responses)))

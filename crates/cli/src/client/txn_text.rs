@@ -1,5 +1,5 @@
-//! The text that etcdctl's `txn` reads: comparisons, a blank line, what is done if all hold, a blank
-//! line, what is done otherwise, and a blank line.
+//! Parser for the input of `etcdctl txn`: comparisons, success operations and failure operations,
+//! each section ending with a blank line.
 
 use super::leases::parse_id;
 use crate::Outcome;
@@ -58,10 +58,10 @@ struct Keys {
 }
 
 impl Keys {
-    /// The first key, and the end of the range.
+    /// Returns the start key and range end.
     fn bounds(self) -> (Vec<u8>, Vec<u8>) {
         let key = self.key.into_vec();
-        // A zero byte stands for the first key and for no end.
+        // A zero byte means the lowest key as a start, and unbounded as an end.
         let first = if key.is_empty() { vec![0] } else { key.clone() };
         match (self.prefix, self.from_key) {
             (true, _) if key.is_empty() => (first, vec![0]),
@@ -75,7 +75,7 @@ impl Keys {
     }
 }
 
-/// Reads the whole text.
+/// Parses a complete transaction.
 pub(super) fn read(text: &str) -> Outcome<pb::TxnRequest> {
     let mut lines = text.lines().map(str::trim);
     let mut section = |what: &str| {
@@ -84,7 +84,7 @@ pub(super) fn read(text: &str) -> Outcome<pb::TxnRequest> {
             match lines.next() {
                 Some("") => return Ok(found),
                 Some(line) => found.push(line),
-                // The rest may have been lost on its way.
+                // The input may have been truncated.
                 None => {
                     return Err(format!("the text ends within the {what}: a blank line ends them"));
                 }
@@ -105,7 +105,7 @@ pub(super) fn read(text: &str) -> Outcome<pb::TxnRequest> {
     })
 }
 
-/// `mod("KEY") > "7"`
+/// Parses a comparison such as `mod("KEY") > "7"`.
 fn comparison(line: &str) -> Outcome<pb::Compare> {
     let bad = || format!("{line:?} is no comparison such as mod(\"KEY\") = \"0\"");
     let (target, rest) = line.split_once('(').ok_or_else(bad)?;
@@ -162,7 +162,7 @@ fn operation(line: &str) -> Outcome<pb::RequestOp> {
         Line::Get { keys, limit, rev, keys_only, order, sort_by } => {
             let no = |what: &str| format!("{line:?}: {what:?} is no order");
             let order = match &*order.to_ascii_uppercase() {
-                // Whoever names what to sort by wants it sorted.
+                // `--sort-by` alone implies ascending order.
                 "" if !sort_by.is_empty() => SortOrder::Ascend,
                 "" => SortOrder::None,
                 "ASCEND" => SortOrder::Ascend,
@@ -198,7 +198,7 @@ fn operation(line: &str) -> Outcome<pb::RequestOp> {
     Ok(pb::RequestOp { request: Some(request) })
 }
 
-/// The words of a line: as they are, in single quotes, or in double quotes with escapes.
+/// Splits a line into arguments: bare, single-quoted, or double-quoted with escapes.
 fn words(line: &str) -> Outcome<Vec<OsString>> {
     let (mut words, mut rest) = (Vec::new(), line.trim());
     while let Some(first) = rest.chars().next() {
@@ -220,7 +220,7 @@ fn words(line: &str) -> Outcome<Vec<OsString>> {
     Ok(words)
 }
 
-/// A text in Go's quotes at the beginning, and what stands behind it.
+/// Parses a leading Go string literal, and returns its bytes and the remaining text.
 fn quoted(text: &str) -> Option<(Vec<u8>, &str)> {
     if let Some(raw) = text.strip_prefix('`') {
         return raw.split_once('`').map(|(raw, rest)| (raw.as_bytes().to_vec(), rest));
@@ -238,7 +238,7 @@ fn quoted(text: &str) -> Option<(Vec<u8>, &str)> {
     }
 }
 
-/// Takes what stands behind a backslash.
+/// Decodes the escape sequence after a backslash, and returns the remaining text.
 fn escape<'a>(text: &'a str, found: &mut Vec<u8>) -> Option<&'a str> {
     let number = |from: usize, digits: usize, base: u32| {
         let digits = text.get(from..from + digits)?;

@@ -1,4 +1,4 @@
-//! `synod user`, `synod role` and `synod auth`, in the words of etcdctl's commands.
+//! `synod user`, `synod role` and `synod auth`, modeled on etcdctl's commands.
 
 use super::{Connect, bounds, password, show_in_line, table, text_or_base64};
 use crate::Outcome;
@@ -62,7 +62,7 @@ enum UserCommand {
     },
 }
 
-/// etcdctl takes `NAME:PASSWORD`. Here that would put the password into the user's name.
+/// Rejects etcdctl's `NAME:PASSWORD` form, which would put the password in the user name.
 fn without_password(name: &str) -> Result<String, String> {
     match name.contains(':') {
         true => Err("give the name alone, and the password on standard input".into()),
@@ -272,10 +272,10 @@ impl AuthArgs {
             }
             AuthCommand::Enable => {
                 let mut enabled = c.call(auth.auth_enable(pb::AuthEnableRequest {})).await;
-                // As etcdctl does it: a user root without that role is of no use.
+                // Like etcdctl, grant the `root` user the `root` role that it needs.
                 if enabled.as_ref().is_err_and(|why| why.ends_with("does not have root role")) {
                     let root = || "root".to_owned();
-                    // The role may exist already. If it is missing, the next call says so.
+                    // The role may already exist. If it is still missing, the next call fails.
                     let _ = c.call(auth.role_add(pb::AuthRoleAddRequest { name: root() })).await;
                     let grant = pb::AuthUserGrantRoleRequest { user: root(), role: root() };
                     c.call(auth.user_grant_role(grant)).await?;
@@ -296,7 +296,7 @@ impl AuthArgs {
     }
 }
 
-/// etcd's words, with the command that helps.
+/// Appends a suggested command to an etcd error message.
 fn advised(why: String) -> String {
     let advice = match why.strip_prefix("etcdserver: ") {
         Some("root user does not exist") => "add it with `synod user add root`",

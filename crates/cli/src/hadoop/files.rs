@@ -1,4 +1,4 @@
-//! `hadoop fs`: as much of it as scripts around streaming jobs use.
+//! The subset of `hadoop fs` that scripts around streaming jobs use.
 
 use super::local;
 use crate::Outcome;
@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 const KNOWN: &str =
     "-ls [-R], -cat, -text, -put, -get, -mkdir [-p], -rm [-r] [-f], -test -e|-d|-f, -du [-s]";
 
-/// A path as it was typed, and where it is.
+/// A path as typed, and the local path it resolves to.
 struct Place {
     typed: String,
     path: PathBuf,
 }
 
-/// `hadoop fs`: its words behind `fs`.
+/// Runs `hadoop fs` with the arguments after `fs`.
 pub fn run(words: &[String]) -> Outcome {
     let (command, rest) = words.split_first().ok_or(KNOWN)?;
     let is_flag = |word: &&String| word.starts_with('-') && word.len() > 1;
@@ -67,7 +67,7 @@ pub fn run(words: &[String]) -> Outcome {
     }
 }
 
-/// Does it with each place; with those that a pattern finds, if there may be one.
+/// Calls `act` for each path, expanding globs if `patterns` is set.
 fn each(places: &[Place], patterns: bool, act: impl Fn(&Place) -> io::Result<()>) -> Outcome {
     for place in places {
         let mut found = Vec::new();
@@ -80,7 +80,7 @@ fn each(places: &[Place], patterns: bool, act: impl Fn(&Place) -> io::Result<()>
             found.push(place.path.clone());
         }
         for path in found {
-            // A path keeps what stood before the pattern, so that it can be typed again.
+            // Keep the typed scheme and host, so that the printed path is valid input.
             let before = place.path.to_string_lossy().len() - tail(&place.typed).len();
             let shown = path.to_string_lossy();
             let scheme = &place.typed[..place.typed.len() - tail(&place.typed).len()];
@@ -95,7 +95,7 @@ fn each(places: &[Place], patterns: bool, act: impl Fn(&Place) -> io::Result<()>
     Ok(())
 }
 
-/// What follows the scheme and the host.
+/// Strips the scheme and host.
 fn tail(typed: &str) -> &str {
     match typed.split_once("://") {
         Some((_, rest)) => rest.find('/').map_or("", |at| &rest[at..]),
@@ -123,7 +123,7 @@ fn list(place: &Place, deep: bool) -> io::Result<()> {
     Ok(())
 }
 
-/// `-rw-r--r--   1 user group       3276 2026-01-13 14:00 /foo/bar`
+/// Prints a line like `-rw-r--r--   1 user group       3276 2026-01-13 14:00 /foo/bar`.
 fn line(place: &Place) -> io::Result<()> {
     let about = fs::metadata(&place.path)?;
     let (mode, size) = match about.is_dir() {
@@ -147,7 +147,7 @@ fn remove(path: &Path, all: bool) -> io::Result<()> {
     }
 }
 
-/// Copies a file, or a folder with all that is in it, to or into another.
+/// Copies a file or directory tree to `to`, or into `to` if that is a directory.
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
     let name = from.file_name().filter(|_| to.is_dir());
     let to = name.map_or(to.to_owned(), |name| to.join(name));

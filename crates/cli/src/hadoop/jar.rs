@@ -1,5 +1,5 @@
-//! `hadoop jar hadoop-streaming.jar ...`: streaming's flags and settings, as a job of
-//! `synod mapreduce`.
+//! `hadoop jar hadoop-streaming.jar ...`: translates Hadoop Streaming's flags and settings into a
+//! `synod mapreduce` job.
 
 use super::{local, paths, root};
 use crate::Outcome;
@@ -11,8 +11,8 @@ use std::num::NonZeroU32;
 use synod_mapreduce::{Job, words};
 use synod_streaming::{Refused, Wanted};
 
-/// Settings that change what a job reads or writes and are not built, with the values that change
-/// nothing: Hadoop's defaults.
+/// Unsupported settings that would change a job's input or output, each with its accepted values:
+/// Hadoop's defaults.
 const FIXED: [(&str, &[&str]); 39] = [
     ("stream.map.input", &["text"]),
     ("stream.map.output", &["text"]),
@@ -35,7 +35,7 @@ const FIXED: [(&str, &[&str]); 39] = [
     ("mapreduce.output.textoutputformat.separator", &["\t"]),
     ("mapred.textoutputformat.separator", &["\t"]),
     ("textoutputformat.separator", &["\t"]),
-    // Without one, lines end with CR or CRLF, too; so they do here.
+    // By default, CR and CRLF also end a line, both in Hadoop and here.
     ("textinputformat.record.delimiter", &[""]),
     ("mapreduce.input.linerecordreader.line.maxlength", &["2147483647"]),
     ("mapred.linerecordreader.maxlength", &["2147483647"]),
@@ -55,15 +55,15 @@ const FIXED: [(&str, &[&str]); 39] = [
     ("mapred.max.map.failures.percent", &["0"]),
     ("mapred.max.reduce.failures.percent", &["0"]),
 ];
-/// The input format whose mappers get keys and values.
+/// The input format that passes keys and values to mappers.
 const KEY_VALUE: &str = "KeyValueTextInputFormat";
-/// The one that gives each mapper so many lines.
+/// The input format that gives each mapper a fixed number of lines.
 const LINES: &str = "NLineInputFormat";
-/// The one without which a mapper gets the lines alone.
+/// The default input format, which passes only the lines.
 const TEXT: &str = "TextInputFormat";
-/// Whether the mapper gets the lines without their keys.
+/// The setting that omits keys from the mapper's input.
 const NO_KEYS: &str = "stream.map.input.ignoreKey";
-/// Names of classes whose work is built in.
+/// Java classes that have built-in equivalents.
 const USUAL: [&str; 9] = [
     "IdentityMapper",
     "IdentityReducer",
@@ -76,21 +76,21 @@ const USUAL: [&str; 9] = [
     "KeyFieldBasedPartitioner",
 ];
 
-/// What ends the keys of [`KEY_VALUE`].
+/// Names of the key separator setting for [`KEY_VALUE`].
 const PAIRS: [&str; 2] = [
     "mapreduce.input.keyvaluelinerecordreader.key.value.separator",
     "key.value.separator.in.input.line",
 ];
 
-/// What was typed.
+/// The parsed command line.
 #[derive(Default)]
 struct Typed {
     settings: BTreeMap<String, String>,
-    /// By its name without the `-`; some come several times.
+    /// Values by flag name, without the `-`. Some flags can repeat.
     flags: BTreeMap<String, Vec<String>>,
 }
 
-/// `hadoop jar`: its words behind `jar`.
+/// Runs `hadoop jar` with the arguments after `jar`.
 pub fn run(words: &[String]) -> Outcome {
     let refused = |why| Refused::Settings(why);
     let run = || {
@@ -111,7 +111,7 @@ pub fn run(words: &[String]) -> Outcome {
     end(run())
 }
 
-/// Reads flags: those of all commands of Hadoop, and streaming's.
+/// Parses Hadoop's generic options and the streaming options.
 fn read(words: &[String]) -> Result<Typed, String> {
     let mut typed = Typed::default();
     let mut words = words.iter().peekable();
@@ -135,7 +135,7 @@ fn read(words: &[String]) -> Result<Typed, String> {
                 let value = value()?;
                 let values = typed.flags.entry(name.into()).or_default();
                 values.push(value);
-                // Others may follow up to the next flag.
+                // These flags take all values up to the next flag.
                 while ["input", "file"].contains(&name)
                     && let Some(more) = words.next_if(|word| !word.starts_with('-'))
                 {
@@ -162,7 +162,7 @@ impl Typed {
             setting.split_once('=').ok_or_else(|| format!("-D {setting}: say NAME=VALUE"))?;
         let name = name.trim();
         let fixed = FIXED.iter().find(|(known, _)| *known == name);
-        // Words and numbers are read as Hadoop reads them; blanks may be a separator.
+        // Like Hadoop, ignore case and padding, unless the value is a whitespace separator.
         let is_usual = |usual: &&str| {
             value == *usual || !usual.trim().is_empty() && value.trim().eq_ignore_ascii_case(usual)
         };
@@ -184,7 +184,7 @@ impl Typed {
         self.all(flag).last().map(String::as_str)
     }
 
-    /// A setting by the first of its names that is there.
+    /// Returns the value of the first of `names` that is set.
     fn setting(&self, names: &[&str]) -> Option<&str> {
         names.iter().find_map(|name| self.settings.get(*name)).map(String::as_str)
     }
@@ -198,7 +198,7 @@ impl Typed {
         }
     }
 
-    /// Whether a class was named, which is one of those that are known.
+    /// Returns a class's simple name, or an error if it has no built-in equivalent.
     fn class(&self, name: &str) -> Result<String, String> {
         let short = name.rsplit('.').next().unwrap_or(name);
         match USUAL.contains(&short) {
@@ -207,7 +207,7 @@ impl Typed {
         }
     }
 
-    /// A program: a command, or the name of a class that passes lines on.
+    /// Returns the flag's command line, or an empty one for a built-in pass-through class.
     fn program(&self, flag: &str) -> Result<Vec<String>, String> {
         let command = self.last(flag).unwrap_or_default();
         let is_class = command.starts_with("org.apache.") && !command.contains([' ', '/']);
@@ -241,7 +241,7 @@ impl Typed {
                 Some("KeyFieldBasedComparator") => {
                     job.keys.sort_by(self.setting(&options).unwrap_or_default())?;
                 }
-                // That of the bytes, as without one.
+                // Byte order, which is the default.
                 Some("Text$Comparator") => {}
                 _ => return Err(format!("{class}: Java's classes are not run here")),
             }
@@ -264,12 +264,12 @@ impl Typed {
         Ok(())
     }
 
-    /// Whether a setting is true, by the first of its names that is there.
+    /// Returns the boolean value of the first of `names` that is set.
     fn is(&self, names: &[&str]) -> Option<bool> {
         self.setting(names).map(|value| value.trim().eq_ignore_ascii_case("true"))
     }
 
-    /// What the mapper gets. The keys of all formats but one are the places of the lines in their files.
+    /// Configures the mapper's input. Except in `KEY_VALUE`, a line's key is its byte offset.
     fn format(&self, job: &mut Job) -> Result<(), String> {
         self.last("outputformat").map(|class| self.class(class)).transpose()?;
         let format = self.class(self.last("inputformat").unwrap_or(TEXT))?;
@@ -298,11 +298,11 @@ impl Typed {
         Ok(())
     }
 
-    /// How large splits are, at most or at least; 0 if nobody says.
+    /// Returns the larger of the maximum and minimum split sizes, or 0 if neither is set.
     fn split(&self) -> Result<u64, String> {
         let most = ["mapreduce.input.fileinputformat.split.maxsize", "mapred.max.split.size"];
         let least = ["mapreduce.input.fileinputformat.split.minsize", "mapred.min.split.size"];
-        // Hadoop's own default for the least is 1, or 0: that is nobody's wish.
+        // Hadoop's default minimum is 0 or 1, so treat both as unset.
         let least = self.number(&least, 0)?;
         Ok(self.number(&most, 0)?.max(if least > 1 { least } else { 0 }))
     }
@@ -335,12 +335,12 @@ impl Typed {
             _ => job.reducer = self.program("reducer")?,
         }
         self.keys(&mut job)?;
-        // Programs find every setting in their environment.
+        // Export every setting as an environment variable.
         let plain = |c: char| if c.is_ascii_alphanumeric() { c } else { '_' };
         let settings = self.settings.iter();
         job.env =
             settings.map(|(n, value)| (n.chars().map(plain).collect(), value.clone())).collect();
-        // A program that calls `hadoop fs` has another home than who starts the job.
+        // A task that calls `hadoop fs` has a different home directory than the submitter.
         job.env.extend(root().to_str().map(|root| ("SYNOD_HDFS".into(), root.into())));
         for variable in self.all("cmdenv") {
             let (name, value) = variable.split_once('=').unwrap_or((variable, ""));

@@ -1,5 +1,5 @@
-//! `synod hadoop`: the words of Hadoop's own command, for scripts and programs that use its
-//! streaming. A link to this program with the name `hadoop` takes them, too.
+//! `synod hadoop`: a Hadoop-compatible command line for scripts and programs that use Hadoop
+//! Streaming. It also runs through a link to this binary named `hadoop`.
 
 mod files;
 mod jar;
@@ -8,7 +8,7 @@ use crate::Outcome;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-/// The version whose words are known.
+/// The Hadoop version that is emulated.
 const HADOOP: &str = "3.4.1";
 const USAGE: &str =
     "hadoop jar ANY.jar -input PATH -output PATH -mapper COMMAND -reducer COMMAND ...
@@ -17,7 +17,7 @@ hadoop version
 
 docs/use/mapreduce.md lists the flags. Paths are this machine's; hdfs:// is the folder SYNOD_HDFS. Jobs also know s3://.";
 
-/// This program's words: called by the name of one of Hadoop's commands, it takes those of that.
+/// Inserts the `hadoop` subcommand if the binary was invoked as `hadoop`, `hdfs` or `mapred`.
 pub fn called_as(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut words: Vec<OsString> = words.collect();
     let name = words.first().and_then(|name| Path::new(name).file_name());
@@ -27,7 +27,7 @@ pub fn called_as(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
     words
 }
 
-/// `synod hadoop`.
+/// Runs `synod hadoop`.
 pub fn run(words: &[String]) -> Outcome {
     let (command, rest) = words.split_first().map_or(("help", &[][..]), |(c, rest)| (&**c, rest));
     match command {
@@ -46,10 +46,10 @@ pub fn run(words: &[String]) -> Outcome {
     }
 }
 
-/// So many paths stand for one with `{a,b}` in it, at most.
+/// Maximum number of paths that a `{a,b}` pattern may expand to.
 const PATHS_MAX: usize = 10_000;
 
-/// Cuts a list at its commas, but for those in braces.
+/// Splits a list at commas outside braces.
 fn cut(list: &str) -> Vec<&str> {
     let mut depth = 0;
     let parts = list.split(|sign| {
@@ -59,7 +59,7 @@ fn cut(list: &str) -> Vec<&str> {
     parts.collect()
 }
 
-/// The paths of a list with commas between them; `x{1,2}` stands for two.
+/// Splits a comma-separated list of paths and expands braces such as `x{1,2}`.
 fn paths(list: &str) -> Result<Vec<String>, String> {
     let mut all = Vec::new();
     let mut open: Vec<String> = cut(list).into_iter().rev().map(str::to_owned).collect();
@@ -84,21 +84,21 @@ fn paths(list: &str) -> Result<Vec<String>, String> {
     Ok(all)
 }
 
-/// Where `hdfs://` is on this machine.
+/// Returns the local directory that backs `hdfs://`.
 fn root() -> PathBuf {
     let home = || PathBuf::from(std::env::var_os("HOME").unwrap_or_else(|| "/".into()));
     let given = std::env::var_os("SYNOD_HDFS").map(PathBuf::from);
     given.unwrap_or_else(|| home().join(".local/share/synod/hdfs"))
 }
 
-/// A path as Hadoop's command takes it, on this machine.
+/// Converts a Hadoop path or URI to a local path or `s3://` URI.
 fn local(path: &str) -> Result<String, String> {
     let Some((scheme, rest)) = path.split_once(':').filter(|(scheme, rest)| {
         rest.starts_with('/') && scheme.chars().all(|c| c.is_ascii_alphanumeric())
     }) else {
         return Ok(path.to_owned());
     };
-    // Behind two slashes stands a host, up to the next.
+    // Skip the host between `//` and the next slash.
     let inner = match rest.strip_prefix("//") {
         Some(rest) => rest.find('/').map_or("", |at| &rest[at..]),
         None => rest,

@@ -1,4 +1,4 @@
-//! `synod deploy`: a program that stays up, and its next version.
+//! `synod deploy`: creates or updates a long-running service.
 
 use super::follow::views;
 use super::reach::measure;
@@ -15,13 +15,13 @@ use std::time::{Duration, Instant};
 use synod_agent::{line, note};
 use synod_jobs::{Failed, Job, JobRecord, Jobs, Known, Port, Resolved, TaskState, View, now_ms};
 
-/// Most servers wait for requests most of the time.
+/// Default CPU request. It is small because most servers are idle most of the time.
 const CORES_MILLI: u64 = 100;
 const MEMORY: u64 = 256 << 20;
 const MEMORY_MIN: u64 = 1 << 20;
-/// Between two looks at what is due by the clock.
+/// Polling interval for time-based conditions.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// For so long nothing is said of what keeps an instance from being well.
+/// Delay before reporting why an instance is not healthy yet.
 const QUIET: Duration = Duration::from_secs(5);
 
 /// Arguments of `synod deploy`.
@@ -87,7 +87,7 @@ pub struct DeployArgs {
     command: Vec<String>,
 }
 
-/// What `synod deploy` says of options that `synod job run` has, too: a service needs less unless it is said.
+/// Overrides the help of options shared with `synod job run`: services have lower defaults.
 pub fn of_service(argument: clap::Arg) -> clap::Arg {
     match argument.get_id().as_str() {
         "cores" => argument.help("Cores that each instance needs, such as 0.5 [default: 0.1]"),
@@ -97,7 +97,7 @@ pub fn of_service(argument: clap::Arg) -> clap::Arg {
     }
 }
 
-/// `synod deploy`.
+/// Runs `synod deploy`.
 pub fn run(args: DeployArgs) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -143,7 +143,7 @@ impl DeployArgs {
         Ok(())
     }
 
-    /// Words of the program's command that mean something to this one.
+    /// Returns the program's arguments that match an option of `synod deploy`.
     fn swallowed(&self) -> Vec<&String> {
         let own = DeployArgs::augment_args(clap::Command::new("deploy"));
         let own: Vec<String> = own
@@ -154,10 +154,10 @@ impl DeployArgs {
         self.command.iter().skip(1).filter(is_own).collect()
     }
 
-    /// What is to run, by what a file says, if there is one, or by what runs now.
+    /// Builds the job by applying the flags to the job file, or else to the current job.
     fn job(&self, file: Option<&Job>, was: Option<&Job>) -> Outcome<Job> {
         let begun = match file {
-            // A size that follows the load is not set back.
+            // Keep the count that the autoscaler chose.
             Some(file) if file.scaling.is_some() => {
                 Job { count: was.map_or(file.count, |was| was.count), ..file.clone() }
             }
@@ -176,7 +176,7 @@ impl DeployArgs {
         )?;
         job.once = self.once.unwrap_or(job.once);
         job.check_path = self.check_path.clone().or(job.check_path);
-        // A variable has one value, wherever that stands.
+        // A variable may be in `env` or `env_from`, but not both.
         let said = self.env.iter().chain(&self.env_from).map(|(name, _)| name);
         for name in said.chain(&self.unset) {
             job.env.remove(name);
@@ -189,7 +189,7 @@ impl DeployArgs {
         }
         if let Some(name) = &self.image {
             if job.image.is_none() {
-                // What ran without an image is not in this one.
+                // The previous command was a host program, which is not in the image.
                 job.command.clear();
             }
             job.image = Some(Resolved { name: name.clone(), digest: None });
@@ -209,18 +209,18 @@ impl DeployArgs {
     }
 }
 
-/// A service of which nothing is said.
+/// Returns a service with default settings.
 pub(super) fn usual(name: &str) -> Job {
     let (cores_milli, memory) = (CORES_MILLI, MEMORY);
     Job { name: name.into(), cores_milli, memory, stays: true, ..Job::default() }
 }
 
-/// Whether a job file is meant, and no name.
+/// Returns whether the argument is a job file rather than a job name.
 fn is_file(name: &str) -> bool {
     name.contains('/') || name.ends_with(".hcl") || name.ends_with(".nomad")
 }
 
-/// `synod job scale`: so many instances from now on.
+/// Runs `synod job scale`, which sets the instance count.
 pub(super) async fn scale(connect: &Connect, jobs: &Jobs, name: &str, count: Count) -> Outcome {
     if count == Count::Fixed(0) {
         return Err(format!(
@@ -232,7 +232,7 @@ pub(super) async fn scale(connect: &Connect, jobs: &Jobs, name: &str, count: Cou
     until_well(connect, jobs, name, version).await
 }
 
-/// `synod job restart`: all instances of a service begin anew, as in an update. Another job runs again.
+/// Runs `synod job restart`: a rolling restart for a service, or a rerun for a batch job.
 pub(super) async fn restart(connect: &Connect, jobs: &Jobs, name: &str) -> Outcome {
     let Some(version) = within(connect, jobs.restart(name)).await? else {
         show::submitted(connect, name);
@@ -241,7 +241,7 @@ pub(super) async fn restart(connect: &Connect, jobs: &Jobs, name: &str) -> Outco
     until_well(connect, jobs, name, version).await
 }
 
-/// `synod job revert`: what it ran before runs again, with as many instances as now.
+/// Runs `synod job revert`, which redeploys an earlier version at the current count.
 pub(super) async fn revert(
     connect: &Connect,
     jobs: &Jobs,
@@ -260,8 +260,7 @@ fn service(name: &str, was: Option<&Job>) -> Outcome<Job> {
     was.cloned().ok_or_else(|| no_service(name))
 }
 
-/// An instance begins in an empty folder: a program that is named by its way from here is found there
-/// only by its whole path.
+/// Makes a relative program path absolute, because an instance starts in an empty directory.
 fn from_here(command: &[String]) -> Outcome<Vec<String>> {
     let mut command = command.to_vec();
     if let Some(program) = command.first_mut().filter(|program| program.contains('/')) {
@@ -285,8 +284,7 @@ fn told(connect: &Connect, name: &str, version: u64, nodes: &[String]) {
     }
 }
 
-/// Follows a service until all instances run this version and are well; what keeps them from that is
-/// the error.
+/// Waits until all instances run `version` and are healthy. Fails if the rollout does.
 pub(super) async fn until_well(
     connect: &Connect,
     jobs: &Jobs,
@@ -317,7 +315,7 @@ pub(super) async fn until_well(
             told(connect, name, version, &nodes(&view, record));
             return Ok(());
         }
-        // With a version before it, the scheduler decides what follows.
+        // If there is a previous version, the scheduler decides whether to roll back.
         if rollout.before.is_none()
             && let Some(failed) = view.failure(record, now_ms())
         {
@@ -341,7 +339,7 @@ fn in_words(name: &str, failed: &Failed, next: &str) -> String {
     words + next
 }
 
-/// Where a service runs.
+/// Returns the nodes that run a service's instances.
 fn nodes(view: &View, record: &JobRecord) -> Vec<String> {
     let node = |number| match &view.task(&record.job.name, number)?.state {
         TaskState::Running { node, .. } => Some(node.clone()),
@@ -350,7 +348,7 @@ fn nodes(view: &View, record: &JobRecord) -> Vec<String> {
     (0..record.job.count).filter_map(node).collect()
 }
 
-/// What was said of a deployment so far.
+/// The rollout progress reported so far.
 struct Progress {
     begun: Instant,
     said: BTreeSet<String>,
@@ -358,7 +356,7 @@ struct Progress {
 }
 
 impl Progress {
-    /// Says how many instances are well, and what keeps the others from it; each once.
+    /// Reports how many instances are healthy and what blocks the rest, without repeats.
     fn tell(&mut self, view: &View, known: &Known<JobRecord>) {
         let (record, name) = (&known.record, &known.record.job.name);
         let well = view.well(record);

@@ -1,4 +1,4 @@
-//! `synod job drain`: a machine is to be empty, before it is stopped say.
+//! `synod job drain`: empties a node, for example before a shutdown.
 
 use super::follow::views;
 use super::{show, within};
@@ -11,9 +11,9 @@ use std::time::Duration;
 use synod_agent::note;
 use synod_jobs::{Drain, Jobs, View, now_ms};
 
-/// Between two looks at what is due by the clock.
+/// Polling interval for time-based conditions.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Tasks that are named; of more it is told how many there are.
+/// Maximum number of tasks listed by name; the rest are counted.
 const NAMED: usize = 5;
 
 /// Arguments of `synod job drain`.
@@ -93,7 +93,7 @@ fn words(left: &[String]) -> String {
     format!("still there: {}{more}", named.join(", "))
 }
 
-/// Services that cannot leave, since there is no room for them elsewhere.
+/// Explains which services cannot move yet: no capacity elsewhere, or an unhealthy instance.
 fn without_place(view: &View, node: &str) -> Vec<String> {
     let here: BTreeSet<&String> =
         view.grants.keys().filter(|(at, ..)| at == node).map(|(_, job, _)| job).collect();

@@ -1,4 +1,4 @@
-//! Job files: a subset of Nomad's. What is not known is refused by its name, and where it stands.
+//! Parses job files, a subset of Nomad's format. Errors name any unknown field and its block.
 
 use super::deploy::usual;
 use super::reach::{beside, network, scaling, service, variables};
@@ -12,11 +12,11 @@ use synod_base::text_of;
 use synod_jobs::{GpuNeed, Job, Like, Resolved, units};
 use synod_schedule::{Affinity, Input};
 
-/// The largest file, bytes.
+/// Maximum file size in bytes.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// Nomad's words that change nothing here. Its other words are refused: without them a job would be
-/// another one.
+/// Nomad fields that are accepted and ignored. Other unsupported fields are rejected, because
+/// ignoring them would change the job.
 const IDLE: [&str; 18] = [
     "datacenters",
     "region",
@@ -37,19 +37,19 @@ const IDLE: [&str; 18] = [
     "delay_function",
     "max_delay",
 ];
-/// What Nomad counts in MHz is a part of a core here. Hardly a server's core is slower, so a task has at
-/// least what it asks for.
+/// MHz per core, for converting Nomad's `cpu`. Few server cores are slower, so a task gets at least
+/// what it requests.
 const CORE_MHZ: u64 = 2_000;
 
-/// What a file has.
+/// A parsed job file.
 pub(super) struct File {
     pub job: Job,
-    /// Hosts whose requests its instances are to get.
+    /// Hostnames to route to the job's instances.
     pub hosts: Vec<String>,
 }
 
-/// Reads a file with one job, and says what of it is taken otherwise than Nomad does. `stays`: it is a
-/// service if it does not say what it is.
+/// Reads a file with one job, and warns where its interpretation differs from Nomad's. If `stays`
+/// is set, the job type defaults to service.
 pub(super) fn read(path: &Path, stays: bool) -> Outcome<File> {
     let told = |e: &dyn std::fmt::Display| format!("in {}: {e}", path.display());
     let size = std::fs::metadata(path).map_err(|e| told(&e))?.len();
@@ -67,17 +67,17 @@ pub(super) fn read(path: &Path, stays: bool) -> Outcome<File> {
     Ok(File { job, hosts: said.hosts })
 }
 
-/// What is to be said of a file that is read.
+/// Warnings and hostnames collected while parsing.
 #[derive(Default)]
 pub(super) struct Notes {
-    /// Words that have no effect.
+    /// Ignored fields.
     idle: BTreeSet<String>,
     cores: Option<String>,
     pub hosts: Vec<String>,
 }
 
 impl Notes {
-    /// Passes over what changes nothing; refuses what is not known.
+    /// Records an ignored field, or rejects an unknown one.
     pub fn pass(&mut self, what: &Structure, place: &str, known: &[&str]) -> Outcome {
         let name = match what {
             Structure::Attribute(attribute) => attribute.key(),
@@ -135,7 +135,7 @@ pub(super) fn unknown(what: &Structure, place: &str, known: &[&str]) -> String {
     format!("{place} has {name}, which is not known here; it may have {}", known.join(", "))
 }
 
-/// The one label of a block.
+/// Returns a block's only label.
 pub(super) fn label(block: &Block) -> Outcome<String> {
     match &block.labels[..] {
         [label] => Ok(label.as_str().to_owned()),
@@ -369,7 +369,7 @@ fn mib(attribute: &Attribute) -> Outcome<u64> {
     Ok(number::<u64>(attribute)?.saturating_mul(1 << 20))
 }
 
-/// GPUs: `gpu`, `nvidia/gpu` or `nvidia/gpu/MODEL`.
+/// Parses a GPU device: `gpu`, `nvidia/gpu` or `nvidia/gpu/MODEL`.
 fn device(block: &Block) -> Outcome<GpuNeed> {
     let name = label(block)?;
     let model = match name.split('/').collect::<Vec<_>>()[..] {
@@ -405,7 +405,7 @@ fn affinity(block: &Block) -> Outcome<Affinity> {
     Ok(Affinity { to: like.into(), weight: weight? })
 }
 
-/// What a block says of an attribute, and what stands behind one further word.
+/// Parses a block's attribute constraint, and the value of the extra field named `more`.
 fn about(block: &Block, more: &str) -> Outcome<(Like, Option<String>)> {
     let name = block.identifier();
     let mut like = Like { attribute: String::new(), is: true, value: String::new() };

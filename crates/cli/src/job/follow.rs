@@ -1,4 +1,4 @@
-//! A job's output, as it is written.
+//! Streams a job's output.
 
 use super::output::Outputs;
 use super::{show, within};
@@ -15,30 +15,30 @@ use synod_jobs::{End, JobRecord, Jobs, Known, Refused, TaskState, View};
 use synod_server::jobs::FROM;
 use tokio::sync::watch;
 
-/// Between two looks for more output.
+/// Polling interval for new output.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// For so long nothing is said of a job that waits.
+/// Delay before reporting that a job is waiting.
 const QUIET: Duration = Duration::from_millis(500);
-/// How long a node may take to answer.
+/// Timeout for a node's response.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// Exit codes of a job whose end has none, and of one that was interrupted.
+/// Exit codes for a job that failed without one, and for an interrupted job.
 const FAILED: i32 = 1;
 const INTERRUPTED: i32 = 130;
 
-/// Reads what one run of a task writes.
+/// A reader for one output stream of one task run.
 struct Reader {
     address: String,
-    /// JOB.NUMBER.TOKEN
+    /// The run ID, `JOB.NUMBER.TOKEN`.
     run: String,
     stream: Stream,
-    /// Where it is shown.
+    /// The local stream to print to.
     to: Stream,
     at: u64,
-    /// Put before each line.
+    /// Prefix for each line.
     mark: String,
-    /// A line that has not ended, if lines are marked.
+    /// Buffered partial line, used only with a prefix.
     open: Vec<u8>,
-    /// Bytes that came too fast to be kept.
+    /// Bytes that the node discarded before they were read.
     lost: u64,
 }
 
@@ -47,7 +47,7 @@ impl Reader {
         Reader { address, run, stream, to, at: 0, mark, open: Vec::new(), lost: 0 }
     }
 
-    /// Prints all that is there; whether it was anything.
+    /// Prints all available output, and returns whether there was any.
     async fn print(&mut self, outputs: &Outputs) -> Outcome<bool> {
         let mut any = false;
         loop {
@@ -91,7 +91,7 @@ impl Reader {
         }
     }
 
-    /// There is no more: the last line may have no end.
+    /// Flushes the last line if it has no newline.
     fn finish(&mut self) {
         if !self.open.is_empty() {
             self.open.push(b'\n');
@@ -109,13 +109,13 @@ fn put(stream: Stream, bytes: &[u8]) {
         Stream::Stderr => std::io::stderr().write_all(bytes),
     };
     if written.is_err_and(|e| e.kind() == std::io::ErrorKind::BrokenPipe) {
-        // Nobody reads on.
+        // The reader closed the pipe.
         std::process::exit(FAILED);
     }
 }
 
-/// What is known of jobs now, and what becomes known. A member that does not answer may be gone,
-/// and others have it; a refusal is final.
+/// Returns a channel with the current job state and its updates. Retries while a member is
+/// unavailable; any other error on the first read is fatal.
 pub(super) async fn views(connect: &Connect, jobs: &Jobs) -> Outcome<watch::Receiver<View>> {
     let mut mirror = jobs.follow();
     let first = async {
@@ -141,21 +141,21 @@ pub(super) async fn views(connect: &Connect, jobs: &Jobs) -> Outcome<watch::Rece
     Ok(told)
 }
 
-/// A job whose output is shown.
+/// A job whose output is being streamed.
 struct Followed {
     outputs: Outputs,
     name: String,
-    /// By task, and whether it is the standard error.
+    /// Keyed by task number and whether the stream is stderr.
     readers: BTreeMap<(u32, bool), Reader>,
-    /// All of it is shown on the standard output.
+    /// Whether to merge both streams into stdout.
     together: bool,
-    /// What was said of each task, and of the job as a whole.
+    /// The last message for each task, and for the job as a whole (`None`).
     said: BTreeMap<Option<u32>, String>,
     since: Instant,
 }
 
 impl Followed {
-    /// Prints what is new of all tasks.
+    /// Prints new output from all tasks.
     async fn print(&mut self, view: &View, job: &JobRecord, over: bool) {
         for (task, is_error) in (0..job.job.count).flat_map(|task| [(task, false), (task, true)]) {
             let Some((address, run)) = view.output_of(&self.name, task) else { continue };
@@ -165,7 +165,7 @@ impl Followed {
             let new = || Reader::new((address, run.clone()), stream, to, mark);
             let reader = match self.readers.entry((task, is_error)) {
                 Entry::Occupied(known) if known.get().run == run => known.into_mut(),
-                // It runs again, elsewhere: what it writes begins anew.
+                // The task was restarted, so read the new run from the start.
                 Entry::Occupied(mut old) => {
                     old.get_mut().finish();
                     old.insert(new());
@@ -174,7 +174,7 @@ impl Followed {
                 Entry::Vacant(none) => none.insert(new()),
             };
             match reader.print(&self.outputs).await {
-                // Both of its streams are missing for the same reason.
+                // Both streams fail for the same reason; report it once.
                 Err(why) if over && self.said.get(&Some(task)) != Some(&why) => {
                     note(&why);
                     self.said.insert(Some(task), why);
@@ -186,7 +186,7 @@ impl Followed {
         }
     }
 
-    /// Says why it waits, that a task runs again, and how one has failed; each once.
+    /// Reports why the job is waiting, and task restarts and failures, without repeats.
     fn tell(&mut self, view: &View, known: &Known<JobRecord>) {
         let job = &known.record;
         let mut say = |about: Option<u32>, words: String| {
@@ -195,7 +195,7 @@ impl Followed {
                 self.said.insert(about, words);
             }
         };
-        // Most begin at once.
+        // Most jobs start immediately.
         if self.since.elapsed() > QUIET
             && let Some(why) = view.why(known)
         {
@@ -222,7 +222,7 @@ impl Followed {
     }
 }
 
-/// Shows what a submitted job writes until all of its tasks have ended; the exit code.
+/// Streams a job's output until all tasks have ended, and returns the exit code.
 pub(super) async fn to_the_end(connect: &Connect, jobs: &Jobs, name: &str) -> Outcome<i32> {
     let mut views = views(connect, jobs).await?;
     let (readers, said) = (BTreeMap::new(), BTreeMap::new());
@@ -269,7 +269,7 @@ pub(super) async fn to_the_end(connect: &Connect, jobs: &Jobs, name: &str) -> Ou
     }
 }
 
-/// Waits until all tasks of a job that was stopped have ended.
+/// Waits until all tasks of a stopped job have ended.
 pub(super) async fn until_ended(connect: &Connect, jobs: &Jobs, name: &str) -> Outcome {
     let begun = Instant::now();
     loop {
@@ -285,7 +285,7 @@ pub(super) async fn until_ended(connect: &Connect, jobs: &Jobs, name: &str) -> O
     }
 }
 
-/// The exit code of a job that has ended: its only task's, or 1 if any has failed.
+/// Returns a finished job's exit code: that of its only task, or 1 if any task failed.
 fn code(view: &View, job: &JobRecord) -> i32 {
     let of = |number| match view.task(&job.job.name, number).map(|task| &task.state) {
         Some(TaskState::Ended { end: End::Exited { code }, .. }) => *code,
@@ -298,8 +298,8 @@ fn code(view: &View, job: &JobRecord) -> i32 {
     }
 }
 
-/// Prints what a job has written, and goes on until it has ended if that is wanted: all that a service's
-/// instances write, and one stream of a task of another job.
+/// Prints a job's logs, following them if `goes_on` is set. By default, prints all instances of a
+/// service, or one stream of one task of a batch job.
 pub(super) async fn logs(
     connect: &Connect,
     jobs: &Jobs,
@@ -316,7 +316,7 @@ pub(super) async fn logs(
     logs_of_task(connect, jobs, (name, task.unwrap_or(0)), stream, goes_on).await
 }
 
-/// Prints what the earlier runs of a task have written, or those of all instances of a service.
+/// Prints the output of earlier runs of a task, or of all instances of a service.
 pub(super) async fn earlier(
     connect: &Connect,
     view: &View,
@@ -340,7 +340,7 @@ pub(super) async fn earlier(
             for stream in streams {
                 let mut reader =
                     Reader::new(output.clone(), *stream, Stream::Stdout, String::new());
-                // The node of another run may still be there.
+                // Other runs may be on nodes that are still up.
                 if let Err(why) = reader.print(&outputs).await {
                     note(&why);
                     break;

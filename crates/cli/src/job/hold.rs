@@ -1,4 +1,4 @@
-//! Resources of a machine without a job: held while a command runs here.
+//! `synod job hold`: reserves a node's resources, without a job, while a local command runs.
 
 use super::what::Resources;
 use super::{show, within};
@@ -15,7 +15,7 @@ use synod_client::{
 };
 use synod_jobs::{Job, Jobs, now_ms};
 
-/// Who waits for longer is told why.
+/// Delay before explaining why the request is waiting.
 const TELL_AFTER: Duration = Duration::from_secs(1);
 
 /// Arguments of `synod job hold`.
@@ -43,7 +43,7 @@ pub(super) struct HoldArgs {
     command: Vec<String>,
 }
 
-/// As the cluster's interface has it.
+/// Converts a job's resources to the API's type.
 fn needs(job: &Job) -> ResourceNeeds {
     let more = &job.more;
     let gpus = more.gpus.as_ref().map(|gpus| GpuNeeds {
@@ -69,7 +69,7 @@ fn needs(job: &Job) -> ResourceNeeds {
     }
 }
 
-/// What the command finds in its environment.
+/// Returns the command's environment variables.
 fn environment(session: &Session, job: &Job, grant: &Grant) -> Vec<(&'static str, String)> {
     let mut all = vec![
         ("SYNOD_NODE", grant.node.clone()),
@@ -81,7 +81,7 @@ fn environment(session: &Session, job: &Job, grant: &Grant) -> Vec<(&'static str
         all.push(("CUDA_VISIBLE_DEVICES", gpus.join(",")));
     }
     for (port, number) in job.more.ports.iter().zip(&grant.ports) {
-        // A few names, and they last as long as this process.
+        // Leaking is fine: there are few names, and they are needed until exit.
         all.push((Box::leak(port.variable().into_boxed_str()), number.to_string()));
     }
     all.extend(grant.ports.first().map(|port| ("PORT", port.to_string())));
@@ -93,7 +93,7 @@ impl HoldArgs {
         let job = self.resources.job();
         let owner = self.owner.unwrap_or_else(locks::own_name);
         let jobs = Jobs::new(client.clone());
-        // Who may take resources may perhaps not look at jobs.
+        // The user may be allowed to acquire resources but not to view jobs.
         if !self.anyway
             && let Ok(view) = within(connect, jobs.view()).await
             && let Some(why) = view.why_not(&job).filter(|why| !why.ever)
@@ -123,7 +123,7 @@ impl HoldArgs {
         let grant = match taken {
             Ok(grant) => grant,
             Err(why) => {
-                // It ends by itself at the latest when its time is up.
+                // If this fails, the session expires after its TTL.
                 let _ = tokio::time::timeout(locks::CLOSE_WITHIN, session.close()).await;
                 return Err(why);
             }
@@ -132,10 +132,10 @@ impl HoldArgs {
     }
 }
 
-/// Says once what is missing; returns never.
+/// Reports once which resources are missing. Never returns.
 async fn tell_why(jobs: &Jobs, job: &Job) {
     tokio::time::sleep(TELL_AFTER).await;
-    // Without the right to look, it waits all the same.
+    // Keep waiting even without permission to view jobs.
     if let Ok(view) = jobs.view().await
         && let Some(why) = view.why_not(job)
     {
@@ -144,7 +144,7 @@ async fn tell_why(jobs: &Jobs, job: &Job) {
     std::future::pending().await
 }
 
-/// Runs the command, and gives the resources back.
+/// Runs the command, then releases the resources.
 async fn hold(
     session: Session,
     grant: Grant,
@@ -179,7 +179,7 @@ async fn hold(
     }
 }
 
-/// All grants, and who waits for one.
+/// Prints all grants and pending requests.
 pub(super) async fn list(connect: &Connect, client: &Client) -> Outcome {
     let all = locks::bounded::<Vec<ResourceGrant>>(connect, client.grants()).await?;
     let ports = |grant: &ResourceGrant| grant.ports.iter().map(u32::to_string).collect::<Vec<_>>();

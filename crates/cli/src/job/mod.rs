@@ -1,4 +1,4 @@
-//! `synod job`: run programs on the cluster, see why they wait, read what they wrote.
+//! `synod job`: runs programs on the cluster and shows their status and logs.
 
 mod deploy;
 mod drain;
@@ -154,14 +154,14 @@ enum JobCommand {
 }
 
 impl JobArgs {
-    /// Whether it keeps a task or holds something, which must not go with the reader of what it
-    /// prints.
+    /// Returns whether the command supervises a task or holds resources, and so must survive a
+    /// closed stdout.
     pub fn keeps(&self) -> bool {
         matches!(self.command, JobCommand::Keep | JobCommand::Hold(_))
     }
 }
 
-/// `synod job`.
+/// Runs `synod job`.
 pub fn run(args: JobArgs) -> Outcome {
     let failed = match &args.command {
         JobCommand::Enter { entrances, command } => Some(keeper::enter(entrances, command)),
@@ -248,7 +248,7 @@ impl JobArgs {
                 Ok(())
             }
             JobCommand::Queue { name: Some(name), weight, min, max } => {
-                // What is not said stays as it is.
+                // Omitted flags keep their current values.
                 let known = within(&connect, jobs.view()).await?.queues.get(&name).copied();
                 let known = known.unwrap_or_default();
                 let share = QueueShare {
@@ -270,7 +270,7 @@ impl JobArgs {
     }
 }
 
-/// Submits a job. Unless `anyway` is set, one that no node could run is refused.
+/// Submits a job. Unless `anyway` is set, rejects a job that no node could run.
 async fn submit(connect: &Connect, jobs: &Jobs, what: What, anyway: bool) -> Outcome<Job> {
     let view = within(connect, jobs.view()).await?;
     let job = near::found(what.job(&view)?).await;
@@ -282,13 +282,13 @@ async fn submit(connect: &Connect, jobs: &Jobs, what: What, anyway: bool) -> Out
     Ok(job)
 }
 
-/// `synod explain job`: how a job is, and why it waits.
+/// Runs `synod explain job`, which shows a job's status and why it is waiting.
 pub(crate) async fn explain(connect: &Connect, name: &str) -> Outcome {
     let jobs = Jobs::new(synod_agent::access::connect(&connect.endpoints).await?);
     show::job(connect, &within(connect, jobs.view()).await?, name)
 }
 
-/// Bounds a call in time and words its error.
+/// Applies the timeout to a call and converts its error to a message.
 async fn within<T>(
     connect: &Connect,
     call: impl Future<Output = Result<T, Refused>>,

@@ -1,20 +1,20 @@
-//! Finds the nodes that have the objects which a job names, so that its tasks run there.
+//! Data locality: finds the nodes that store a job's objects, so that its tasks run there.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 use synod_jobs::{Job, Near, Wishes};
 use synod_s3::client::{Account, Buckets, Place};
 
-/// Objects of one job that are asked about.
+/// Maximum number of objects to locate per job.
 const OBJECTS_MAX: usize = 16;
-/// A job does not wait for longer to learn where they are: it runs anywhere then.
+/// Timeout for locating objects. After it, the job runs on any node.
 const TOLD_WITHIN: Duration = Duration::from_secs(2);
 
-/// The objects that are named in a job's command and environment: `s3://BUCKET/KEY`.
+/// Returns the `s3://BUCKET/KEY` objects in a job's command and environment.
 fn named(job: &Job) -> Vec<Place> {
     let words = job.command.iter().chain(job.env.values());
     let parts = words.flat_map(|word| {
-        // A script for a shell is one word, and so is a key with blanks.
+        // An argument may be a whole shell script, or one key that contains spaces.
         let whole = word.starts_with("s3://").then_some(&**word);
         word.split(|c: char| c.is_whitespace() || "'\"|;&<>()".contains(c)).chain(whole)
     });
@@ -23,7 +23,8 @@ fn named(job: &Job) -> Vec<Place> {
     places.filter(|place| !place.key.is_empty()).take(OBJECTS_MAX).collect()
 }
 
-/// Who asks: the job's own account, or else that of who submits it. Amazon's store has no nodes here.
+/// Returns the job's S3 credentials, or else the submitter's. Returns `None` without a custom
+/// endpoint, because AWS S3 has no nodes in this cluster.
 fn account(job: &Job) -> Option<Account> {
     let variable = |name: &str| match job.env.contains_key("AWS_ACCESS_KEY_ID") {
         true => job.env.get(name).cloned(),
@@ -41,13 +42,13 @@ fn ask(account: Account, objects: &[Place]) -> Option<Near> {
     Some(near)
 }
 
-/// The same job with the nodes that have its objects, unless it says itself which nodes it would like.
+/// Adds locality hints to a batch job, unless it has its own placement preferences.
 pub(super) async fn found(job: Job) -> Job {
     let objects = named(&job);
     let asks = !objects.is_empty() && job.wishes == Wishes::default() && !job.stays;
     let Some(account) = account(&job).filter(|_| asks) else { return job };
     let (tell, told) = tokio::sync::oneshot::channel();
-    // Nothing waits for this thread if the store does not answer.
+    // The thread is detached, so an unresponsive store blocks nothing.
     std::thread::spawn(move || tell.send(ask(account, &objects)));
     let near = tokio::time::timeout(TOLD_WITHIN, told).await.ok().and_then(Result::ok).flatten();
     Job { near: near.unwrap_or_default(), ..job }

@@ -1,4 +1,4 @@
-//! What the cluster has for jobs, and what of it is free.
+//! Prints the cluster's total and free resources for jobs.
 
 use crate::client::{Connect, table};
 use serde_json::{Value, json};
@@ -6,7 +6,7 @@ use synod_agent::line;
 use synod_jobs::{Offer, View, now_ms};
 use synod_schedule::{Amounts, KINDS, Kind, NodeLeft, left};
 
-/// A line for each node. Nodes on one machine share what it has, and show the same.
+/// Prints one line per node. Nodes on the same machine share resources and show equal values.
 pub(super) fn list(connect: &Connect, view: &View) {
     let left = left(&view.state(now_ms())).nodes;
     let nodes = || view.offers.iter().zip(&left).map(|((name, known), left)| (name, known, left));
@@ -31,7 +31,7 @@ pub(super) fn list(connect: &Connect, view: &View) {
     table::print(["node", "free", "attributes"], &rows);
 }
 
-/// `1 of 2 cores, 3 GiB of 4 GiB of memory, ...`: what the node has at all.
+/// Formats a node's nonzero resources: `1 of 2 cores, 3 GiB of 4 GiB of memory, ...`.
 fn free(left: &NodeLeft) -> String {
     let number = |kind: Kind, amount: u64| match kind {
         Kind::Cores | Kind::Gpus => format!("{}", amount as f64 / 1_000.0),
@@ -47,9 +47,9 @@ fn free(left: &NodeLeft) -> String {
     KINDS.into_iter().filter_map(told).collect::<Vec<_>>().join(", ")
 }
 
-/// What it says of itself, but for its name, and the models of its GPUs.
+/// Formats a node's GPU models and attributes, omitting its name.
 fn attributes(offer: &Offer) -> String {
-    // What nodes tell each other is not for people.
+    // Hide the internal `synod.` attributes.
     let attributes = offer.attributes.iter();
     let attributes = attributes.filter(|(name, _)| *name != "node" && !name.starts_with("synod."));
     let mut all: Vec<String> = attributes.map(|(name, value)| format!("{name}={value}")).collect();
@@ -76,7 +76,7 @@ fn node_json(name: &str, offer: &Offer, left: &NodeLeft) -> Value {
     })
 }
 
-/// A line for each queue that has something, or settings.
+/// Prints one line per queue that has allocations or settings.
 pub(super) fn queues(connect: &Connect, view: &View) {
     let left = left(&view.state(now_ms()));
     if left.queues.is_empty() && !connect.json() {
@@ -104,7 +104,7 @@ pub(super) fn queues(connect: &Connect, view: &View) {
     table::print(["queue", "share", "weight", "min", "max"], &rows);
 }
 
-/// A line for each licence.
+/// Prints one line per licence.
 pub(super) fn licences(connect: &Connect, view: &View) {
     let left = left(&view.state(now_ms())).licences;
     if view.licences.is_empty() && !connect.json() {

@@ -8,14 +8,14 @@ use synod_jobs::output::Stream;
 use synod_server::job_tickets::ISSUE;
 use synod_server::jobs::OUTPUT;
 
-/// Tickets that are remembered; a command may follow a service for months.
+/// Bound on the ticket cache, because a command may follow a service for months.
 const TICKETS_MAX: usize = 20_000;
 
-/// Clones share their tickets.
+/// A client for task output. Clones share the ticket cache.
 #[derive(Clone)]
 pub(crate) struct Outputs {
     connect: Arc<Connect>,
-    /// By the name of the run.
+    /// Keyed by run ID.
     tickets: Arc<Mutex<BTreeMap<String, String>>>,
 }
 

@@ -1,4 +1,4 @@
-//! How the tasks of a job file are reached, and how many there are.
+//! Parsers for a job file's service, scaling, network and environment blocks.
 
 use super::file::{Notes, label, number, text, unknown};
 use crate::Outcome;
@@ -6,7 +6,7 @@ use hcl::{Block, Structure};
 use std::path::Path;
 use synod_jobs::{Job, Measure, Port, REQUESTS, Scaling};
 
-/// How a service is reached, and checked.
+/// Parses a `service` block: hostnames and the health check.
 pub(super) fn service(block: &Block, job: &mut Job, said: &mut Notes) -> Outcome {
     let known = ["name", "port", "host", "check"];
     for structure in block.body.iter() {
@@ -73,7 +73,7 @@ pub(super) fn scaling(block: &Block) -> Outcome<Scaling> {
     }
 }
 
-/// A query, and how much of its number one instance is to have.
+/// Combines an autoscaling query with its target value per instance.
 pub(super) fn measure(query: Option<String>, target: Option<f64>) -> Outcome<Option<Measure>> {
     match (query, target) {
         (Some(query), Some(target)) => Ok(Some(Measure { query, target })),
@@ -106,7 +106,7 @@ pub(super) fn network(block: &Block, job: &mut Job) -> Outcome {
     Ok(())
 }
 
-/// Names and values.
+/// Parses a block of `NAME = value` pairs.
 pub(super) fn variables(block: &Block, like: &str) -> Outcome<Vec<(String, String)>> {
     let variable = |inner: &Structure| match inner {
         Structure::Attribute(a) => Ok((a.key().to_owned(), text(a)?)),
@@ -115,7 +115,8 @@ pub(super) fn variables(block: &Block, like: &str) -> Outcome<Vec<(String, Strin
     block.body.iter().map(variable).collect()
 }
 
-/// A task begins in an empty folder: a program that lies beside the job's file is found by its whole path.
+/// Resolves a relative program path against the job file's directory, because a task starts in an
+/// empty directory.
 pub(super) fn beside(file: &Path, job: &mut Job) -> std::io::Result<()> {
     let program = job.command.first_mut().filter(|_| job.image.is_none());
     if let Some(program) = program.filter(|program| program.starts_with('.')) {

@@ -1,4 +1,4 @@
-//! Jobs as people and programs read them.
+//! Formats jobs as text and JSON.
 
 use crate::Outcome;
 use crate::client::{Connect, show_in_line};
@@ -9,24 +9,24 @@ use synod_jobs::{
 };
 use synod_schedule::Why;
 
-/// Tasks of one job that are told of one by one.
+/// Maximum number of tasks listed per job.
 const TASKS_SHOWN: u32 = 50;
-/// Earlier runs of an instance that are told of.
+/// Maximum number of earlier runs listed per service instance.
 const RUNS_SHOWN: usize = 3;
 
-/// Indents each line, and escapes what a terminal would act on: the text may quote users.
+/// Indents each line and escapes control characters, since the text may contain user input.
 pub(super) fn indented(text: &str, by: &str) -> String {
     let lines: Vec<String> = text.lines().map(|line| format!("{by}{}", printable(line))).collect();
     lines.join("\n").trim_end().to_owned()
 }
 
-/// What a program wrote, harmless to a terminal.
+/// Indents a program's output and escapes it for the terminal.
 pub(super) fn printable_lines(text: &str, by: &str) -> String {
     let lines: Vec<String> = text.lines().map(|line| show_in_line(line.as_bytes())).collect();
     indented(&lines.join("\n"), by)
 }
 
-/// Why nothing was submitted.
+/// Formats the error for a job that no node can run.
 pub(super) fn too_large(job: &Job, why: &Why) -> String {
     let tasks =
         if job.together { format!("{} tasks that need", job.count) } else { "it needs".into() };
@@ -68,7 +68,7 @@ pub(super) fn why_json(why: &Why) -> Value {
     })
 }
 
-/// Where it would run.
+/// Prints where a job would be placed.
 pub(super) fn plan(connect: &Connect, view: &View, job: &Job) {
     let forecast = view.forecast(job);
     if connect.json() {
@@ -104,12 +104,12 @@ fn tasks(count: u32) -> String {
     if count == 1 { "1 task".into() } else { format!("{count} tasks") }
 }
 
-/// How a task is, in words.
+/// Formats a task's state.
 pub(super) fn state_of(view: &View, job: &JobRecord, number: u32) -> String {
     show_in_line(view.words_of(job, number, now_ms()).as_bytes())
 }
 
-/// A run that has come to nothing, in words: where, when, and of which version if that is not the present one.
+/// Formats an earlier run's node, outcome and age, and its version if that is not current.
 pub(super) fn earlier_run(job: &JobRecord, run: &Attempt) -> String {
     let version = match run.version {
         version if version == 0 || version == job.rollout.version => String::new(),
@@ -138,7 +138,7 @@ fn job_json(view: &View, known: &Known<JobRecord>) -> Value {
     })
 }
 
-/// What a service runs, and what it could go back to.
+/// Prints a service's current version and the versions it can revert to.
 fn versions(name: &str, Rollout { version, open, before, failed, past }: &Rollout) {
     let before = before.as_ref().filter(|_| *open);
     match before {
@@ -158,7 +158,7 @@ fn versions(name: &str, Rollout { version, open, before, failed, past }: &Rollou
     }
 }
 
-/// All that is known of a job.
+/// Prints a job's full status.
 pub(super) fn job(connect: &Connect, view: &View, name: &str) -> Outcome {
     let known = view.jobs.get(name);
     let known = known.ok_or_else(|| synod_jobs::Refused::Unknown(name.into()).to_string())?;
@@ -203,7 +203,7 @@ pub(super) fn job(connect: &Connect, view: &View, name: &str) -> Outcome {
     if job.job.stays {
         versions(name, &job.rollout);
     }
-    // What a service ran for months says little of today.
+    // For a long-running service, only recent runs are relevant.
     let runs_shown = if job.job.stays { RUNS_SHOWN } else { usize::MAX };
     for number in 0..view.shown(job).min(TASKS_SHOWN) {
         let version = view.version_of(name, number).filter(|_| job.rollout.open);
@@ -236,7 +236,7 @@ pub(super) fn job(connect: &Connect, view: &View, name: &str) -> Outcome {
     Ok(())
 }
 
-/// A line for each job, the latest last.
+/// Prints one line per job, newest last.
 pub(super) fn list(connect: &Connect, view: &View) {
     let mut all: Vec<_> = view.jobs.iter().collect();
     all.sort_by_key(|(_, known)| known.record.submitted_ms);

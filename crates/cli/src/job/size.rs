@@ -1,14 +1,14 @@
-//! How many instances a service has, as it is typed.
+//! Parses a service's instance count and autoscaling options.
 
 use crate::Outcome;
 use synod_jobs::{Job, Measure, REQUESTS, Scaling};
 
-/// `3`, or `2..10`.
+/// An instance count: `3` or `2..10`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Count {
-    /// So many.
+    /// A fixed count.
     Fixed(u32),
-    /// By its load, between these.
+    /// An autoscaling range, from minimum to maximum.
     Between(u32, u32),
 }
 
@@ -21,25 +21,25 @@ pub(super) fn count(text: &str) -> Outcome<Count> {
     read.map_err(|_| format!("{text:?} is no number, and not MIN..MAX such as 2..10"))
 }
 
-/// A latency, ms.
+/// Parses a latency into milliseconds.
 pub(super) fn latency(text: &str) -> Outcome<u32> {
     let time = humantime::parse_duration(text).ok();
     let ms = time.and_then(|time| u32::try_from(time.as_nanos().div_ceil(1_000_000)).ok());
     ms.ok_or_else(|| format!("{text:?} is no latency such as 200ms or 2s"))
 }
 
-/// What a size follows, as far as it is said.
+/// The autoscaling targets given on the command line.
 #[derive(Clone, Default, Debug)]
 pub(super) struct By {
-    /// Open requests for each instance.
+    /// Target number of in-flight requests per instance.
     pub requests: Option<u32>,
-    /// The latency that it may have, ms; 0: any.
+    /// Target latency in milliseconds; 0 disables it.
     pub latency_ms: Option<u32>,
-    /// A query, and how much for each instance.
+    /// A query and its target value per instance.
     pub measure: Option<Measure>,
 }
 
-/// The same job with so many instances; what is not said stays as it is.
+/// Applies a count and autoscaling targets to a job. Omitted values stay unchanged.
 pub(super) fn sized(job: Job, count: Option<Count>, by: By) -> Outcome<Job> {
     let range = match (count, &job.scaling) {
         (Some(Count::Between(min, max)), _) => Some((min, max)),

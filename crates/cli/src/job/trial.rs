@@ -1,4 +1,4 @@
-//! `synod job trial`: how fast jobs are placed, and how full a cluster gets.
+//! `synod job trial`: benchmarks placement speed and cluster utilization.
 
 use crate::client::{Connect, table};
 use clap::Args;
@@ -7,7 +7,7 @@ use synod_base::Rng;
 use synod_schedule::trial::{Filled, RULES, fill, nodes, task, tasks_for};
 use synod_schedule::{State, plan};
 
-/// So much more than there is, is asked for to see how much can be given out, hundredths.
+/// Demand as a percentage of capacity. Oversubscribing shows how much can be allocated.
 const ASKED: u64 = 130;
 
 /// Arguments of `synod job trial`.

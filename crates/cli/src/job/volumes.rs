@@ -6,7 +6,7 @@ use synod_agent::{note, printable};
 use synod_containers::Registry;
 use synod_jobs::{Job, Jobs};
 
-/// The most paths that a warning names.
+/// Maximum number of paths listed in a warning.
 const PATHS_SHOWN: usize = 5;
 
 /// Warns if the job's image declares a `VOLUME`. It never fails: an image that cannot be read is

@@ -1,4 +1,4 @@
-//! A job as it is typed.
+//! Builds a job from command-line arguments.
 
 use super::{deploy, file};
 use crate::Outcome;
@@ -75,7 +75,7 @@ pub(super) struct What {
     command: Vec<String>,
 }
 
-/// The names of all that follows.
+/// Argument IDs of the fields of `Resources`.
 const OF_RESOURCES: [&str; 13] = [
     "cores",
     "memory",
@@ -137,12 +137,12 @@ pub(super) struct Resources {
 }
 
 impl Resources {
-    /// A job that asks for this; the rest is as usual.
+    /// Returns a default job with these resources.
     pub fn job(self) -> Job {
         self.change(Job::default())
     }
 
-    /// The same job, but for what is said here.
+    /// Overrides the job's resources with the flags that were given.
     pub fn change(&self, job: Job) -> Job {
         let said = self.more();
         let was = job.more;
@@ -194,7 +194,7 @@ impl Resources {
     }
 }
 
-/// A duration of whole seconds.
+/// Parses a duration into whole seconds.
 pub(crate) fn seconds(text: &str) -> Result<u64, String> {
     let duration = humantime::parse_duration(text).ok().filter(|d| d.as_secs() > 0);
     duration
@@ -219,7 +219,7 @@ pub(super) fn strategy(text: &str) -> Result<Strategy, String> {
     }
 }
 
-/// How much a preference counts whose weight is not said.
+/// Default weight of an affinity.
 pub(super) const WEIGHT: i32 = 50;
 
 fn preferred(like: Like) -> Affinity {
@@ -232,7 +232,7 @@ fn input(text: &str) -> Result<Input, String> {
     Ok(Input { bytes: bytes(size)?, at: like(at)?.into() })
 }
 
-/// Thousandths.
+/// Parses a percentage into thousandths.
 pub(super) fn percent(text: &str) -> Result<u32, String> {
     let percent: Option<f64> = text.trim_end_matches('%').trim().parse().ok();
     let percent = percent.filter(|percent| (0.0..=100.0).contains(percent));
@@ -286,13 +286,13 @@ impl What {
 
     fn typed(self, like: Job) -> Job {
         let asked = self.resources.change(like);
-        // The image's name alone, or the program's.
+        // The default name is the base name of the image or program.
         let image = self.image.as_deref().and_then(|image| image.split('@').next());
         let named = image.or(self.command.first().map(String::as_str));
         let program = named.and_then(|named| named.rsplit('/').next()).unwrap_or_default();
         let program = program.split(':').next().filter(|_| image.is_some()).unwrap_or(program);
         Job {
-            // Others run the same program.
+            // Add a random suffix, because other jobs may run the same program.
             name: self.name.unwrap_or_else(|| {
                 format!("{program}-{:05x}", RandomState::new().hash_one(program) & 0xf_ffff)
             }),
@@ -316,7 +316,7 @@ impl What {
     }
 }
 
-/// A job that finds what an instance of this service finds, and runs to its end.
+/// Returns a one-off job with a service's image, environment, resources and constraints.
 fn once(service: &Job) -> Job {
     let Job { cores_milli, memory, memory_max, .. } = *service;
     let (env, env_from) = (service.env.clone(), service.env_from.clone());

@@ -1,5 +1,5 @@
-//! Runs a job on the cluster's nodes: attempts that can begin together are one job of its
-//! scheduler, and each is a task of that.
+//! Runs a MapReduce job on the cluster. Attempts that can start together are submitted as one
+//! scheduler job (a round), with one task per attempt.
 
 use super::near::Store;
 use super::node::{FOLDER, NOT_HERE};
@@ -18,33 +18,33 @@ use synod_s3::client::VARIABLES;
 use synod_streaming::{Prepared, Refused, Round as Together, Shared, Watch};
 use tokio::task::JoinSet;
 
-/// Between two looks at what the tasks do.
+/// Polling interval for task state.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// A job that waits for longer is told why.
+/// Delay before explaining why a job is waiting.
 const QUIET: Duration = Duration::from_secs(1);
-/// How long nodes may take to say that they run jobs.
+/// Time to wait for nodes to offer resources.
 const OFFERS_WITHIN: Duration = Duration::from_secs(3);
-/// Reports that are read at once.
+/// Number of reports read concurrently.
 const HEARD_AT_ONCE: usize = 16;
-/// By how much later attempts are more important, at most: from ten on others would make room.
+/// Maximum priority boost for later rounds. A boost of ten would preempt other jobs.
 const LATER_MAX: usize = 9;
-/// How often it is looked at what tells nobody: how far the tasks are.
+/// Polling interval for task progress, which triggers no notifications.
 const TICK: Duration = Duration::from_secs(1);
-/// How long the end of a job waits for needless copies to end.
+/// Time that a finished job waits for redundant speculative attempts to stop.
 const END_WITHIN: Duration = Duration::from_secs(10);
 /// Each task has one core.
 const CORES_MILLI: u64 = 1_000;
 
-/// Attempts that began together, as a job of the scheduler.
+/// Attempts submitted together as one scheduler job.
 struct Round {
     job: String,
-    /// Those that have not ended, by their numbers in that job.
+    /// Unfinished attempts, keyed by task number in the scheduler job.
     open: BTreeMap<u32, Attempt>,
-    /// It was told to end.
+    /// Whether a stop was requested.
     stopped: bool,
 }
 
-/// A job on its way through the cluster.
+/// The state of a running MapReduce job.
 struct Run<'a> {
     jobs: Jobs,
     job: &'a Prepared,
@@ -56,13 +56,13 @@ struct Run<'a> {
     begun: Instant,
 }
 
-/// Carries out the plan.
+/// Executes the plan.
 pub async fn run(connect: &Connect, job: &Prepared, screen: &Arc<Screen>) -> Result<Done, Refused> {
     let within = Duration::from_secs(connect.timeout);
     let late = || Refused::Io(format!("no endpoint answers within {} s", connect.timeout));
     let client = synod_agent::access::connect(&connect.endpoints).await.map_err(Refused::Io)?;
     let (jobs, plan) = (Jobs::new(client), &job.plan);
-    // Who runs programs for others is another user than these, if the manual is followed.
+    // In the recommended setup, tasks run as a different user, who needs access.
     if plan.shared.is_none() {
         job.folder.let_in().map_err(|e| Refused::Io(e.to_string()))?;
     }
@@ -73,7 +73,7 @@ pub async fn run(connect: &Connect, job: &Prepared, screen: &Arc<Screen>) -> Res
     let view = loop {
         let view = tokio::time::timeout(within, run.jobs.view()).await.map_err(|_| late())?;
         let view = view.map_err(|e| Refused::Io(e.to_string()))?;
-        // A cluster that has just begun knows its nodes' offers a little later.
+        // In a cluster that has just started, node offers arrive slightly later.
         if !view.offers.is_empty() || begun.elapsed() > OFFERS_WITHIN {
             break view;
         }
@@ -94,13 +94,13 @@ pub async fn run(connect: &Connect, job: &Prepared, screen: &Arc<Screen>) -> Res
 }
 
 impl Run<'_> {
-    /// What the scheduler is asked for.
+    /// Builds the scheduler job for a round.
     fn scheduled(&self, round: usize, count: u32) -> synod_jobs::Job {
         let plan = &self.job.plan;
-        // Its digits are the time, and tell runs of the same job apart.
+        // The ID's timestamp distinguishes runs of the same job.
         let run = plan.id.trim_start_matches("job_").split('_').next().unwrap_or_default();
-        // All users of a node see the command, and nobody else its environment: so only who runs the
-        // task learns the folder's name.
+        // Any user on a node can see a command line, but not its environment. Pass the directory's
+        // secret name in the environment.
         let folder = self.job.folder.path();
         let (place, secret) = match (&plan.shared, folder.parent(), folder.file_name()) {
             (None, Some(place), Some(name)) => (place.display().to_string(), Some(name)),
@@ -108,10 +108,10 @@ impl Run<'_> {
         };
         let secret = secret.map(|name| (FOLDER.to_owned(), name.to_string_lossy().into_owned()));
         let usual = synod_jobs::Job::default();
-        // Its tasks ask for buckets as who started the job does.
+        // Tasks access buckets with the submitter's credentials.
         let own = |name: &str| std::env::var(name).ok().map(|value| (name.to_owned(), value));
         let names = VARIABLES.iter().filter(|_| self.job.buckets.is_some());
-        // The node's own program, wherever it is there.
+        // The node's own binary, wherever it is installed.
         let command = ["/proc/self/exe", "mapreduce", "task"].map(str::to_owned);
         synod_jobs::Job {
             name: format!("{}-{run}.{round}", plan.job.name),
@@ -122,7 +122,7 @@ impl Run<'_> {
                 .chain(self.store.variable())
                 .collect(),
             count,
-            // What has failed once comes first: if it always fails, the job ends soon.
+            // Run retries first, so that a job that always fails ends early.
             priority: usual.priority + round.min(LATER_MAX) as u8,
             cores_milli: CORES_MILLI,
             memory: plan.job.memory,
@@ -140,7 +140,7 @@ impl Run<'_> {
             self.begin(attempts, Vec::new()).await?;
             match self.tasks.verdict() {
                 Verdict::Done => {
-                    // What needless copies still write must not be in the way.
+                    // Wait for redundant attempts, whose writes could interfere with the output.
                     let late = done.get_or_insert_with(Instant::now).elapsed() > END_WITHIN;
                     if late || self.rounds.iter().all(|round| round.open.is_empty()) {
                         let reports = self.tasks.reports().clone();
@@ -158,7 +158,7 @@ impl Run<'_> {
             let view = View::of(known.entries());
             self.look(&view).await;
             self.copy(&view).await?;
-            // If some run, the others wait for these.
+            // While some tasks run, it is normal for the others to wait.
             let own = |job: &String| self.rounds.iter().any(|round| round.job == *job);
             if view.grants.keys().any(|(_, job, _)| own(job)) {
                 busy = Instant::now();
@@ -174,8 +174,8 @@ impl Run<'_> {
         }
     }
 
-    /// Looks how far the tasks are that run. If nothing else waits, one that is late begins a second time
-    /// on another node. Copies whose task is done are ended.
+    /// Updates progress and stops redundant attempts. If no task is waiting, speculatively reruns a
+    /// straggler on another node.
     async fn copy(&mut self, view: &View) -> Result<(), Refused> {
         let now_ms = self.begun.elapsed().as_millis() as u64;
         let (mut waits, mut running, mut nodes) = (false, Vec::new(), BTreeMap::new());
@@ -198,7 +198,7 @@ impl Run<'_> {
             let needless = |attempt| self.tasks.is_needless(attempt);
             if !round.open.is_empty() && !round.stopped && round.open.values().all(needless) {
                 round.stopped = true;
-                // If it cannot be stopped now it ends by itself, or with the job.
+                // If this fails, the round ends on its own or with the job.
                 let _ = self.jobs.stop(&round.job).await;
             }
         }
@@ -211,7 +211,7 @@ impl Run<'_> {
         self.begin(vec![copy], elsewhere.collect()).await
     }
 
-    /// Has the scheduler run these, on nodes that are like this.
+    /// Submits the attempts as a new round with the given placement constraints.
     async fn begin(
         &mut self,
         attempts: Vec<Attempt>,
@@ -239,7 +239,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Takes note of tasks that have ended.
+    /// Records the outcomes of attempts that have ended.
     async fn look(&mut self, view: &View) {
         let mut over = Vec::new();
         for round in &mut self.rounds {
@@ -256,7 +256,7 @@ impl Run<'_> {
                 }
             }
         }
-        // A report in a bucket takes a moment: several are read at once.
+        // Reading a report from a bucket is slow, so read several concurrently.
         while !over.is_empty() {
             let mut heard = JoinSet::new();
             for (attempt, end) in over.drain(over.len().saturating_sub(HEARD_AT_ONCE)..) {
@@ -279,7 +279,7 @@ impl Run<'_> {
         Watch::tasks(self.screen, &self.tasks, None);
     }
 
-    /// Ends what runs.
+    /// Stops all unfinished rounds.
     async fn stop(&self) {
         for round in self.rounds.iter().filter(|round| !round.open.is_empty()) {
             if let Err(e) = self.jobs.stop(&round.job).await {
@@ -289,10 +289,10 @@ impl Run<'_> {
     }
 }
 
-/// Takes what else changes until the next look: each task changes several times.
+/// Batches updates until the next poll, because each task changes state several times.
 async fn gather(known: &mut Mirror) {
     let next = Instant::now() + LOOK_EVERY;
-    // What cannot be read now is read then: its node may be gone.
+    // After an error, such as a lost node, retry at the next poll.
     while let Ok(Ok(())) = tokio::time::timeout_at(next.into(), known.changed()).await {}
     tokio::time::sleep_until(next.into()).await;
 }
@@ -301,7 +301,7 @@ fn other(attempt: &Attempt, error: String) -> Failure {
     Failure { task: attempt.task, attempt: attempt.number, cause: Cause::Other { error } }
 }
 
-/// What became of an attempt.
+/// Returns a finished attempt's report or failure.
 fn ended(
     shared: &Shared,
     attempt: &Attempt,

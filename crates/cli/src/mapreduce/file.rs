@@ -1,4 +1,4 @@
-//! Job files of `synod mapreduce`: TOML. What is not known is refused by its name.
+//! TOML job files for `synod mapreduce`. Unknown fields are rejected by name.
 
 use super::Back;
 use crate::job::{bytes, seconds};
@@ -10,12 +10,12 @@ use synod_mapreduce::{Job, Keys, words};
 use synod_server::toml_file;
 use synod_streaming::{Refused, Wanted};
 
-/// The largest file, bytes.
+/// Maximum file size in bytes.
 const BYTES_MAX: u64 = 1 << 20;
-/// On one machine what fails fails again: one more attempt finds the line.
+/// Default attempts for local runs. Failures repeat there; one retry finds the bad line.
 const ATTEMPTS_HERE: u32 = 2;
 
-/// One text or a list of them.
+/// A string or a list of strings.
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "a text or a list of texts is expected here")]
 enum Texts {
@@ -24,7 +24,7 @@ enum Texts {
 }
 
 impl Texts {
-    /// A program: a list is taken as it is, a text is cut into words.
+    /// Returns a command line: a list is used as is, and a string is split into arguments.
     fn program(program: Option<Texts>) -> Vec<String> {
         match program {
             Some(Texts::One(line)) => words(&line),
@@ -63,7 +63,7 @@ struct JobFile {
     skip_bad: Option<u32>,
 }
 
-/// Reads a job for this back end.
+/// Reads a job file for the given backend.
 pub fn read(path: &Path, back: &Back) -> Result<Wanted, Refused> {
     let at = |e: &dyn std::fmt::Display| format!("{}: {e}", path.display());
     let size = std::fs::metadata(path).map_err(|e| Refused::Io(at(&e)))?.len();
@@ -81,7 +81,7 @@ pub fn read(path: &Path, back: &Back) -> Result<Wanted, Refused> {
     Ok(wanted)
 }
 
-/// A name for a job: a file's may have what a job's cannot.
+/// Sanitizes a string, such as a file name, into a valid job name.
 pub fn job_name(text: &str) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '-' };
     text.chars().take(40).map(plain).collect()

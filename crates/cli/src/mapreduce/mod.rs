@@ -1,4 +1,4 @@
-//! `synod mapreduce`: two programs of yours as mapper and reducer, by Hadoop's streaming contract.
+//! `synod mapreduce`: runs two programs as mapper and reducer, as Hadoop Streaming does.
 
 mod cluster;
 mod file;
@@ -24,9 +24,9 @@ use synod_agent::note;
 use synod_mapreduce::{Failure, Report, TaskId, Totals};
 use synod_streaming::{Local, Prepared, Refused, Stop, Wanted, prepare};
 
-/// The version that plans are written for and read by.
+/// The Synod version recorded in plans. Nodes must run the same version.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// Exit code of a job that was interrupted.
+/// Exit code of an interrupted job.
 const INTERRUPTED: i32 = 130;
 
 /// Arguments of `synod mapreduce`.
@@ -83,14 +83,14 @@ enum Explain {
     },
 }
 
-/// Who runs the tasks.
+/// The backend that runs the tasks.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Back {
     /// This machine.
     Local,
-    /// The nodes of the cluster, as jobs.
+    /// The cluster's job scheduler.
     Cluster,
-    /// Spark, with this master; without one, with that of its own settings.
+    /// Spark, with the given master or else the one in its configuration.
     Spark(Option<String>),
 }
 
@@ -110,7 +110,7 @@ impl FromStr for Back {
     }
 }
 
-/// `synod mapreduce`.
+/// Runs `synod mapreduce`.
 pub fn run(args: MapreduceArgs) -> Outcome {
     match args.command {
         MapreduceCommand::Run { file, on, tasks } => {
@@ -126,14 +126,14 @@ pub fn run(args: MapreduceArgs) -> Outcome {
     }
 }
 
-/// How a job came out.
+/// A job's outcome.
 enum Done {
     Well(Box<Totals>, BTreeMap<TaskId, Report>),
     Failed(Failure),
     Interrupted,
 }
 
-/// Ends this process with a job's exit code.
+/// Exits with a job's exit code, or returns if that is 0.
 pub fn end(code: Result<i32, Refused>) -> Outcome {
     let code = code.unwrap_or_else(|refused| {
         note(&refused.to_string());
@@ -145,7 +145,7 @@ pub fn end(code: Result<i32, Refused>) -> Outcome {
     }
 }
 
-/// Runs a job to its end; its exit code.
+/// Runs a job to completion and returns its exit code.
 pub fn start(
     connect: &Connect,
     wanted: &Wanted,
@@ -181,7 +181,7 @@ pub fn start(
     }
 }
 
-/// On this machine.
+/// Runs a job on this machine.
 async fn local(
     job: &Prepared,
     screen: &Arc<Screen>,
@@ -210,7 +210,7 @@ async fn local(
     }
 }
 
-/// Until somebody wants the job to end.
+/// Waits for SIGINT, SIGTERM or SIGHUP.
 async fn interrupted() {
     use tokio::signal::unix::{SignalKind, signal};
     let ends = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];

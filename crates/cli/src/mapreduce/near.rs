@@ -1,5 +1,5 @@
-//! Where a job's input is, if that is in Synod's own objects: maps run there, and no task depends on the
-//! one node whose address the job was given.
+//! Data locality for input in Synod's object store. Map tasks run where their data is, and no task
+//! depends on the single node whose address the job was given.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,28 +8,28 @@ use synod_mapreduce::{Attempt, Kind, MAPS_MAX, Piece, Plan};
 use synod_s3::Holders;
 use synod_s3::client::{Buckets, Place};
 
-/// The variable with addresses of the store's nodes, for tasks.
+/// Environment variable that passes the storage nodes' addresses to tasks.
 const OTHERS: &str = "SYNOD_MAPREDUCE_STORE";
-/// Addresses in it.
+/// Maximum number of addresses in that variable.
 const OTHERS_MAX: usize = 8;
-/// A smaller object is fetched in the time that it takes to ask where it is, bytes.
+/// Size in bytes below which fetching an object is as fast as locating it.
 const SMALL: u64 = 256 << 10;
-/// Objects that are asked about: the largest.
+/// Maximum number of objects to locate, largest first.
 const OBJECTS_MAX: usize = MAPS_MAX;
 
-/// What the store has told.
+/// The object store's nodes and object locations.
 #[derive(Default)]
 pub struct Store {
-    /// Addresses by names.
+    /// Addresses by node name.
     nodes: BTreeMap<String, String>,
-    /// By the objects' names.
+    /// Keyed by object name.
     holders: BTreeMap<String, Holders>,
 }
 
 impl Store {
-    /// Asks the store, and has `buckets` go on with its other nodes if one does not answer.
+    /// Queries the store, and configures `buckets` to fail over to its other nodes.
     pub fn ask(plan: &Plan, buckets: &Buckets) -> Store {
-        // An object's last piece ends where it does.
+        // The end offset of an object's last piece is its size.
         let pieces = plan.splits.iter().flat_map(|split| &split.0);
         let sizes: BTreeMap<&String, u64> = pieces.map(|piece| (&piece.path, piece.end)).collect();
         let mut objects: Vec<(Place, u64)> =
@@ -52,13 +52,13 @@ impl Store {
         self.nodes.values().map(String::as_str).filter(|url| !url.is_empty()).take(OTHERS_MAX)
     }
 
-    /// What tasks need in their environment for [`turn_to_own_node`].
+    /// Returns the environment variable that tasks need for [`turn_to_own_node`].
     pub fn variable(&self) -> Option<(String, String)> {
         let urls: Vec<&str> = self.urls().collect();
         (!urls.is_empty()).then(|| (OTHERS.into(), urls.join(",")))
     }
 
-    /// Where the data of these attempts are.
+    /// Returns locality hints for the attempts.
     pub fn near(&self, plan: &Plan, attempts: &[Attempt]) -> Near {
         let mut near = Near::new(&self.nodes);
         let held = |piece: &Piece| Some(self.holders.get(&piece.path)?.of(piece.start, piece.end));
@@ -72,7 +72,7 @@ impl Store {
     }
 }
 
-/// Has a task ask its own node for objects, which reads its own copies, and others if that fails.
+/// Directs a task's S3 requests to its own node, which reads local replicas, with failover.
 pub fn turn_to_own_node(buckets: &Buckets) {
     let (own, others) = (std::env::var(S3_URL).ok(), std::env::var(OTHERS).unwrap_or_default());
     buckets.ask_at(own.as_deref(), others.split_terminator(','));

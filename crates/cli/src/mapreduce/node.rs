@@ -1,4 +1,4 @@
-//! `synod mapreduce task`: one attempt of a job on the cluster, on the node that runs it.
+//! `synod mapreduce task`: runs one attempt on a cluster node.
 
 use super::VERSION;
 use super::near::turn_to_own_node;
@@ -14,14 +14,14 @@ use synod_streaming::{Folder, Round, Shared, Site, Stop, buckets_for};
 
 /// Exit code of a task whose job cannot run on its node.
 pub const NOT_HERE: i32 = 78;
-/// The variable with the name of the job's folder, if that is in a folder that all nodes see.
+/// Environment variable with the job directory's name, if it is on a shared file system.
 pub const FOLDER: &str = "SYNOD_MAPREDUCE_FOLDER";
-/// Where it works: a task begins in a folder of its own, which its node removes.
+/// Working directory, within the task's private directory that the node cleans up.
 const WORK: &str = "job";
-/// Between two words about its progress.
+/// Interval between progress reports.
 const TELL_EVERY: Duration = Duration::from_secs(1);
 
-/// What this node is to do.
+/// This node's assignment.
 struct Order {
     plan: Plan,
     round: Round,
@@ -35,7 +35,7 @@ fn read(shared: &Shared, round: u32, number: usize) -> std::io::Result<Order> {
     Ok(Order { plan, round, attempt })
 }
 
-/// Tells on the standard output how much was read: whoever runs the job looks there.
+/// Reports the number of bytes read on stdout, which the submitter polls.
 #[derive(Default)]
 struct Told {
     read: AtomicU64,
@@ -48,14 +48,14 @@ impl Told {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         if last.is_none_or(|last| last.elapsed() > TELL_EVERY) {
             *last = Some(Instant::now());
-            // Without it only the progress is unknown.
+            // A failed write only loses a progress update.
             let _ = writeln!(std::io::stdout(), "{read}");
         }
     }
 }
 
-/// Runs the attempt that is this task's in a round of the job. `place` has what the job shares, or the
-/// folder with that.
+/// Runs this task's attempt in a round. `place` is the location of the job's shared data, or its
+/// parent directory.
 pub fn run(place: &str, round: u32) -> Outcome {
     let folder = std::env::var(FOLDER).map(|folder| format!("{place}/{folder}"));
     let place = &folder.unwrap_or_else(|_| place.to_owned());

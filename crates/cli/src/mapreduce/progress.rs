@@ -1,5 +1,5 @@
-//! How much a job's tasks have read on their nodes. Each tells it on its standard output, which its
-//! node shows.
+//! Tracks how many bytes each task has read. Tasks print the count to stdout, which their nodes
+//! serve.
 
 use crate::client::Connect;
 use crate::job::output::Outputs;
@@ -9,23 +9,23 @@ use std::time::{Duration, Instant};
 use synod_jobs::output::Stream;
 use tokio::task::JoinSet;
 
-/// Between two questions.
+/// Polling interval.
 const ASK_EVERY: Duration = Duration::from_secs(1);
-/// How long a node may take to answer. It is asked again anyway.
+/// Timeout for a node's response. The next poll retries.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// Nodes are asked for so many tasks at once.
+/// Maximum number of tasks polled at once.
 const ASKED_AT_ONCE: usize = 64;
 
-/// What is known of one run of a task.
+/// The progress of one task run.
 #[derive(Clone, Copy, Default)]
 struct Told {
-    /// How much of its output was looked at.
+    /// Offset up to which its output has been fetched.
     at: u64,
-    /// Bytes that it has read.
+    /// Input bytes that it has read.
     read: u64,
 }
 
-/// See the file's header.
+/// A poller for the progress of running tasks.
 pub struct Progress {
     outputs: Outputs,
     told: Arc<Mutex<BTreeMap<String, Told>>>,
@@ -34,19 +34,19 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Starts without knowledge of any run.
+    /// Creates a poller with no known runs.
     pub fn new(connect: &Connect) -> Progress {
         let outputs = Outputs::new(connect);
         Progress { outputs, told: Arc::default(), asked: JoinSet::new(), last: None }
     }
 
-    /// How much a run has read, as far as that is known.
+    /// Returns the last known number of bytes that a run has read.
     pub fn of(&self, run: &str) -> u64 {
         let told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
         told.get(run).map_or(0, |told| told.read)
     }
 
-    /// Asks for these runs (each with its node's address), if it is time to.
+    /// Polls the given `(node address, run)` pairs, if a poll is due.
     pub fn ask(&mut self, running: Vec<(String, String)>) {
         while self.asked.try_join_next().is_some() {}
         if !self.asked.is_empty() || self.last.is_some_and(|last| last.elapsed() < ASK_EVERY) {
@@ -55,7 +55,7 @@ impl Progress {
         self.last = Some(Instant::now());
         let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
         told.retain(|run, _| running.iter().any(|(_, running)| running == run));
-        // Who was asked least comes first.
+        // Poll the runs with the least fetched output first.
         let mut running: Vec<_> = running.into_iter().filter(|(at, _)| !at.is_empty()).collect();
         running.sort_by_key(|(_, run)| told.get(run).map_or(0, |told| told.at));
         drop(told);
@@ -74,7 +74,7 @@ impl Progress {
     }
 }
 
-/// The number in the last line that has ended.
+/// Parses the number on the last complete line.
 fn last(text: &[u8]) -> Option<u64> {
     let text = std::str::from_utf8(text).ok()?;
     text[..text.rfind('\n')?].rsplit('\n').next()?.trim().parse().ok()

@@ -1,4 +1,4 @@
-//! `synod mapreduce replay`: one task of a failed job, for who looks for the cause.
+//! `synod mapreduce replay`: reruns one task of a failed job for debugging.
 
 use super::screen::explain;
 use crate::Outcome;
@@ -6,12 +6,12 @@ use std::io::Write;
 use synod_mapreduce::{Attempt, Cause, Failure, Plan, TaskId};
 use synod_streaming::{Folder, Shared, Show, Site, Stop, buckets_for};
 
-/// Names in a plan that may be of buckets.
+/// Returns the paths in a plan that may refer to buckets.
 pub fn places(plan: &Plan) -> impl Iterator<Item = &String> {
     plan.splits.iter().flat_map(|split| &split.0).map(|piece| &piece.path).chain(&plan.bucket)
 }
 
-/// Runs the task, and prints what its program prints; or prints its input.
+/// Runs the task and prints its program's output, or prints the task's input.
 pub fn run(output: &str, task: TaskId, input: bool) -> Outcome {
     let folder = Folder::of(output);
     let here = Shared::Folder(folder.path().to_owned());
@@ -26,7 +26,7 @@ pub fn run(output: &str, task: TaskId, input: bool) -> Outcome {
     let buckets = buckets_for(places(&plan)).map_err(|e| e.to_string())?;
     let buckets = buckets.as_ref();
     let shared = &Shared::of(&plan, buckets);
-    // What is missing is told when the reducer wants it.
+    // Missing map output is reported when the reducer needs it.
     let maps = || shared.latest(plan.maps()).unwrap_or_default();
     let log = |_, line: &[u8]| {
         let _ = std::io::stderr().write_all(&[line, b"\n"].concat());
@@ -37,7 +37,7 @@ pub fn run(output: &str, task: TaskId, input: bool) -> Outcome {
         Site { plan: &plan, shared, buckets, maps: &maps, mark, stop, log: &log, read: &read };
     let mut out = std::io::stdout().lock();
     let mut print = |bytes: &[u8]| match out.write_all(bytes) {
-        // Whoever reads it has seen enough.
+        // The reader closed the pipe.
         Err(e) if e.kind() == std::io::ErrorKind::BrokenPipe => std::process::exit(0),
         done => done.map_err(|e| Cause::Other { error: format!("printing: {e}") }),
     };

@@ -1,4 +1,4 @@
-//! What a person, or a program, sees of a job.
+//! Displays a job's progress and result.
 
 use crate::up::quoted;
 use serde_json::json;
@@ -9,33 +9,33 @@ use synod_agent::{note, printable};
 use synod_mapreduce::{Cause, Failure, Kind, Plan, Record, Split, TaskId, Tasks, Totals};
 use synod_streaming::{Folder, Notes, Watch, place_of};
 
-/// Between two looks at the progress.
+/// Refresh interval of the progress line.
 const SHOW_EVERY: Duration = Duration::from_millis(250);
-/// Failed attempts that are shown each.
+/// Maximum number of failed attempts reported individually.
 const AGAIN_SHOWN: u32 = 5;
-/// Between two lines of it in a log.
+/// Interval between progress lines in Hadoop-style logs.
 const TELL_EVERY: Duration = Duration::from_secs(1);
 
-/// Who is told.
+/// The output format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Voice {
-    /// People.
+    /// Human-readable text.
     Text,
-    /// Programs.
+    /// JSON for programs.
     Json,
-    /// Those who know Hadoop, and programs that read what it prints.
+    /// Hadoop's log format, for its users and for programs that parse it.
     Hadoop,
 }
 
-/// The progress of a job.
+/// A job's progress display.
 pub struct Screen {
-    /// For who asks later how it went.
+    /// The job's summary, saved for later analysis.
     pub notes: Notes,
     input: u64,
     counts: (u32, u32),
     voice: Voice,
     job: String,
-    /// Somebody looks.
+    /// Whether to draw a live progress line.
     terminal: bool,
     state: Mutex<State>,
 }
@@ -43,16 +43,16 @@ pub struct Screen {
 #[derive(Default)]
 struct State {
     totals: Totals,
-    /// What maps and reducers have read, bytes.
+    /// Bytes read by mappers and by reducers.
     read: [u64; 2],
-    /// Second copies that run.
+    /// Number of running speculative attempts.
     copies: usize,
     shown: Option<Instant>,
     percent: Option<[u64; 2]>,
-    /// Attempts that failed.
+    /// Number of failed attempts.
     again: u32,
     told: Option<Instant>,
-    /// A line of progress stands on the screen.
+    /// Whether a progress line is on screen.
     line: bool,
 }
 
@@ -72,7 +72,7 @@ impl Screen {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Shows the progress, if it is time to.
+    /// Redraws the progress line if a refresh is due.
     fn show(&self, state: &mut State) {
         if self.terminal && state.shown.is_none_or(|at| at.elapsed() > SHOW_EVERY) {
             state.shown = Some(Instant::now());
@@ -88,12 +88,12 @@ impl Screen {
         }
     }
 
-    /// No more progress.
+    /// Clears the progress line.
     pub fn end(&self) {
         Screen::clear(&mut self.state());
     }
 
-    /// What was done by now, and what those tasks have read that run.
+    /// Updates the display with the totals of finished tasks and the bytes read by running ones.
     pub fn totals(&self, totals: Totals, running: [u64; 2], copies: usize) {
         let mut state = self.state();
         let read = [totals.map.read + running[0], totals.reduce.read + running[1]];
@@ -106,7 +106,7 @@ impl Screen {
         self.show(&mut state);
     }
 
-    /// Tells of the progress as Hadoop does, if it has changed.
+    /// Logs progress in Hadoop's format if it has changed.
     fn percent(&self, state: &mut State) {
         let of = |done: u32, all: u32| u64::from(done) * 100 / u64::from(all.max(1));
         let (totals, (maps, reduces)) = (&state.totals, self.counts);
@@ -118,7 +118,7 @@ impl Screen {
         }
     }
 
-    /// An attempt has failed, and the task is tried again.
+    /// Reports a failed attempt that will be retried.
     pub fn again(&self, failure: &Failure) {
         if self.voice == Voice::Hadoop {
             return self.failed_attempt(failure, &short(&failure.cause));
@@ -143,7 +143,7 @@ impl Screen {
         log_line("mapreduce.Job", &format!("Task Id : {attempt}, Status : FAILED\nError: {why}"));
     }
 
-    /// Sums, as Hadoop prints them.
+    /// Logs the counters in Hadoop's format.
     fn counters(&self, totals: &Totals) {
         let mut sum = totals.map.clone();
         sum.add(&totals.reduce);
@@ -162,7 +162,7 @@ impl Screen {
         log_line("mapreduce.Job", &text);
     }
 
-    /// The job is done.
+    /// Reports the job's success.
     pub fn done(&self, totals: &Totals, output: &str) {
         self.end();
         let took = self.notes.took();
@@ -194,7 +194,7 @@ impl Screen {
         }
     }
 
-    /// The job has failed.
+    /// Reports the job's failure.
     pub fn failed(&self, plan: &Plan, failure: &Failure) {
         self.end();
         if self.voice == Voice::Hadoop {
@@ -220,7 +220,7 @@ impl Screen {
 
 impl Watch for Screen {
     fn log(&self, task: TaskId, line: &[u8]) {
-        // Who reads Hadoop's words looks for them in its own lines only.
+        // Programs that parse Hadoop's log expect no task output in it.
         if self.voice == Voice::Hadoop {
             return;
         }
@@ -249,7 +249,7 @@ fn line_text(record: &Record) -> String {
     if record.text.is_empty() { "(an empty line)".into() } else { printable(&record.text) }
 }
 
-/// A line as Hadoop's log has them.
+/// Writes a line in Hadoop's log format.
 pub fn log_line(who: &str, words: &str) {
     let now = humantime::format_rfc3339_seconds(std::time::SystemTime::now()).to_string();
     let (date, time) = now.trim_end_matches('Z').split_once('T').unwrap_or_default();
@@ -261,7 +261,7 @@ pub fn count(count: u64, what: &str) -> String {
     if count == 1 { format!("1 {what}") } else { format!("{count} {what}s") }
 }
 
-/// Bytes, as people read them.
+/// Formats a byte count.
 fn amount(bytes: u64) -> String {
     match bytes {
         0..10_000 => format!("{bytes} bytes"),
@@ -270,7 +270,7 @@ fn amount(bytes: u64) -> String {
     }
 }
 
-/// `map 37/120, reduce 0/8, 410 MB/s, 2 min 10 s left`.
+/// Formats a line like `map 37/120, reduce 0/8, 410 MB/s, 2 min 10 s left`.
 fn progress(state: &State, input: u64, (maps, reduces): (u32, u32), took: Duration) -> String {
     let totals = &state.totals;
     let [mapped, reduced] = state.read;
@@ -278,7 +278,7 @@ fn progress(state: &State, input: u64, (maps, reduces): (u32, u32), took: Durati
     if state.copies > 0 {
         line += &format!(", {} twice", count(state.copies as u64, "task"));
     }
-    // Reducers read what the maps write: what is not written yet is guessed by what is.
+    // Estimate the reducers' input from the mappers' output ratio so far.
     let per_byte = totals.map.written as f64 / totals.map.read.max(1) as f64;
     let to_reduce = if reduces > 0 { input as f64 * per_byte } else { 0.0 };
     let done = (mapped + reduced) as f64;
@@ -296,7 +296,7 @@ fn progress(state: &State, input: u64, (maps, reduces): (u32, u32), took: Durati
     line
 }
 
-/// A cause in one line.
+/// Formats a failure cause as one line.
 fn short(cause: &Cause) -> String {
     match cause {
         Cause::Program(broken) => format!("the {}: {}", broken.role, broken.end),
@@ -305,7 +305,7 @@ fn short(cause: &Cause) -> String {
     }
 }
 
-/// What a map task reads.
+/// Describes a map task's input.
 fn input_of(split: &Split) -> String {
     match &split.0[..] {
         [] => "nothing".into(),
@@ -317,7 +317,7 @@ fn input_of(split: &Split) -> String {
     }
 }
 
-/// All that is known of a failure.
+/// Formats a failure in full detail.
 pub fn explain(plan: &Plan, failure: &Failure) -> String {
     let task = failure.task;
     let mut text = format!("{task}: {}", short(&failure.cause));

@@ -1,4 +1,4 @@
-//! `synod mapreduce explain slow`: why a job took long, or takes long.
+//! `synod mapreduce explain slow`: explains why a finished or running job is slow.
 
 use super::screen::count;
 use super::{Back, file};
@@ -9,7 +9,7 @@ use synod_agent::printable;
 use synod_mapreduce::Finding;
 use synod_streaming::summary_of;
 
-/// Says what has cost the job with this output the most time.
+/// Prints what cost the most time in the job that writes to `output`.
 pub fn run(output: &str, as_json: bool) -> Outcome {
     if output.ends_with(".toml") && Path::new(output).is_file() {
         let wanted = file::read(Path::new(output), &Back::Local).map_err(|e| e.to_string())?;
@@ -67,7 +67,7 @@ pub fn run(output: &str, as_json: bool) -> Outcome {
     Ok(())
 }
 
-/// The task at which a job failed, if it did.
+/// Returns the task at which the job failed, if any.
 fn failed(output: &str) -> Option<String> {
     let folder = Path::new(output).join("_temporary/failed");
     let first = std::fs::read_dir(folder).ok()?.flatten().next()?;

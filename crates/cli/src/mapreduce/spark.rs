@@ -1,4 +1,4 @@
-//! Runs a job on Spark: a driver in Python carries out the same plan, by the same rules.
+//! Runs a job on Spark. A Python driver executes the same plan with the same semantics.
 
 use super::screen::Screen;
 use super::{Done, interrupted};
@@ -11,19 +11,19 @@ use std::time::Duration;
 use synod_mapreduce::{Cause, Failure, Report, TaskId, Totals};
 use synod_streaming::{Prepared, Refused, Shared};
 
-/// Of tasks that are done.
+/// Reports of finished tasks.
 type Reports = BTreeMap<TaskId, Report>;
 
-/// The driver: it needs PySpark, and nothing else beyond Python's own library.
+/// The driver script, which needs only PySpark and Python's standard library.
 const DRIVER: &str = include_str!("spark.py");
-/// What it asks for buckets by; Spark takes it to the workers.
+/// The driver's S3 client, which Spark ships to the workers.
 const BUCKETS: &str = include_str!("buckets.py");
-/// Between two looks at the progress.
+/// Polling interval for progress.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Lines of Spark's log that are shown when it has failed without a word of a task.
+/// Number of Spark log lines shown if Spark fails without a task failure.
 const LOG_SHOWN: usize = 20;
 
-/// Where Spark is started: `SPARK_HOME`, or else `PATH`.
+/// Finds `spark-submit` in `SPARK_HOME`, or else in `PATH`.
 fn submit() -> Result<PathBuf, Refused> {
     let home = std::env::var_os("SPARK_HOME").map(|home| Path::new(&home).join("bin"));
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -38,7 +38,7 @@ fn submit() -> Result<PathBuf, Refused> {
     })
 }
 
-/// Carries out the plan.
+/// Executes the plan.
 pub async fn run(
     master: Option<&str>,
     job: &Prepared,
@@ -57,7 +57,7 @@ pub async fn run(
     let mut command = tokio::process::Command::new(&submit);
     if let Some(master) = master {
         command.args(["--master", master]);
-        // What runs on one machine has no business with others.
+        // A local run must not be reachable from other machines.
         if master.starts_with("local") {
             command.args(["--conf", "spark.ui.enabled=false"]);
             if std::env::var_os("SPARK_LOCAL_IP").is_none() {
@@ -65,7 +65,7 @@ pub async fn run(
             }
         }
     }
-    // PySpark from PyPI has its Python beside it, which need not be the first in PATH.
+    // Use the Python next to a PyPI install of PySpark; it may not be first in `PATH`.
     let python = submit.with_file_name("python3");
     if std::env::var_os("PYSPARK_PYTHON").is_none() && python.exists() {
         command.env("PYSPARK_PYTHON", python);
@@ -80,7 +80,7 @@ pub async fn run(
         tokio::select! {
             status = child.wait() => break status.map_err(|e| told(&submit, e))?,
             () = &mut stopped => {
-                // Spark ends its tasks when its driver is asked to end.
+                // Spark stops its tasks when the driver is terminated.
                 if let Some(group) = child.id().and_then(|id| rustix::process::Pid::from_raw(id as i32)) {
                     let _ = rustix::process::kill_process_group(group, rustix::process::Signal::TERM);
                 }
@@ -106,11 +106,11 @@ pub async fn run(
     }
 }
 
-/// What the tasks have reported; one that runs again reports again.
+/// Reads the tasks' reports. A rerun replaces the task's earlier report.
 async fn heard(job: &Prepared, mut reports: Reports) -> Reports {
     let shared = job.shared.clone();
     let heard = tokio::task::spawn_blocking(move || {
-        // What cannot be read now is there at the next look.
+        // Reports that cannot be read now are retried at the next poll.
         for task in shared.told(false).unwrap_or_default() {
             reports.extend(shared.hear(task, false).ok().map(|report| (task, report)));
         }
@@ -125,7 +125,7 @@ fn totals(reports: &Reports) -> Totals {
     totals
 }
 
-/// A task that has failed and was not done later.
+/// Returns the failure of a task that did not succeed later.
 fn failure(shared: &Shared, reports: &Reports) -> Option<Failure> {
     let failed = shared.told(true).unwrap_or_default();
     let failed = failed.iter().filter(|task| !reports.contains_key(task));

@@ -9,7 +9,7 @@ use std::time::Duration;
 use synod_client::Client;
 use synod_s3::{Access, NODES, Node};
 
-/// The start of every user's access key.
+/// Prefix of every user's access key.
 const USER_KEY: &str = "user-";
 /// How long a rotation waits for one node to confirm it.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(2);
@@ -63,11 +63,11 @@ async fn rotate(client: &Client, caller: &Access) -> Outcome<Access> {
     Ok(new)
 }
 
-/// Shows the cluster's new pair to every node, and returns it.
+/// Presents the cluster's new key pair to every node, and returns the pair.
 pub(crate) async fn confirm_rotation(client: &Client) -> Outcome<Access> {
     let new = access(client).await?;
-    // A node catches up when it sees an unknown access key, and refuses the old pair from then on.
-    // One that does not answer has to catch up anyway before it serves objects again.
+    // A node catches up when it sees an unknown access key, and then rejects the old pair. An
+    // unresponsive node must catch up anyway before it serves objects again.
     for (_, node) in client.list(NODES).await.map_err(|e| e.to_string())? {
         if let Ok(node) = serde_json::from_slice::<Node>(&node) {
             let confirm = ask_node(&new, &node.url, &Method::GET, "/", ("max-buckets", "1"), &[]);

@@ -100,7 +100,7 @@ async fn until_stopped(url: String, connection: Connection) {
     }
 }
 
-/// Returns when etcd answers that `revision` is no longer its last one.
+/// Waits until etcd reports that `revision` is no longer its final revision.
 async fn until_undone(connect: &Connect, etcd: &Connection, revision: i64) {
     while !last_revision(connect, etcd).await.is_ok_and(|last| last != Some(revision)) {
         tokio::time::sleep(LOOK_EVERY).await;

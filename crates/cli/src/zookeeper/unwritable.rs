@@ -1,4 +1,4 @@
-//! Finds the znodes that clients could not write after a move, and maps ACLs so that they can.
+//! Finds znodes that clients could not write after a migration, and maps ACLs to fix that.
 
 use bytes::Bytes;
 use synod_door_zookeeper::Limits;
@@ -7,7 +7,7 @@ use synod_mvcc::{Acl, AclEntry, AuthId, is_network, perms};
 /// Bytes of a `setData` request besides path and data: id, type, two lengths and the version.
 const SET_DATA_OVERHEAD: usize = 20;
 
-/// Replacements for the ids in ACLs. The first that matches counts.
+/// Replacement rules for ACL ids. The first match wins.
 pub struct AclMap(Vec<(AuthId, AuthId)>);
 
 impl AclMap {
@@ -28,7 +28,7 @@ impl AclMap {
         Ok(AclMap(rules))
     }
 
-    /// The ACL with its ids replaced. Permissions stay as they are.
+    /// Replaces the ids in an ACL, keeping the permissions.
     pub fn apply(&self, acl: Acl) -> Acl {
         let mut entries = Vec::new();
         for mut entry in acl.0 {
@@ -53,7 +53,7 @@ fn parse_id(text: &str) -> Result<AuthId, String> {
     Ok(AuthId { scheme: Bytes::from(scheme.to_owned()), id: Bytes::from(id.to_owned()) })
 }
 
-/// Whether a client of Synod can have this id.
+/// Returns whether a Synod client can authenticate as this id.
 fn is_supported(to: &AuthId) -> bool {
     match &to.scheme[..] {
         b"digest" => to.id.splitn(2, |byte| *byte == b':').nth(1).is_some_and(|h| !h.is_empty()),
@@ -62,7 +62,7 @@ fn is_supported(to: &AuthId) -> bool {
     }
 }
 
-/// One line for each reason why a client that writes this znode at ZooKeeper could not at Synod.
+/// Returns a warning for each reason why a client could write this znode only in ZooKeeper.
 pub fn warnings(path: &[u8], data_bytes: usize, acl: &Acl) -> Vec<String> {
     let shown = String::from_utf8_lossy(path);
     let for_all = acl.0.iter().filter(|entry| entry.to == AuthId::ANYONE);
