@@ -1,4 +1,4 @@
-//! How commands prove who asks, and know who answers.
+//! Command-line options for client authentication and TLS server verification.
 
 use crate::Outcome;
 use clap::error::ErrorKind;
@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use synod_client::{Access, Client};
 
-/// The password, where others cannot see it in a list of processes.
+/// Environment variable for the password, which keeps it out of the process list.
 pub const PASSWORD: &str = "SYNOD_PASSWORD";
 
-/// Where a cluster of `synod up` is, which is asked unless another one is named.
+/// Default endpoints: those of a `synod up` cluster.
 pub const ENDPOINTS: &str = "127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379";
 
 /// Settings of all commands that ask a cluster.
@@ -59,12 +59,12 @@ pub struct MembersArgs {
 }
 
 impl AccessArgs {
-    /// The file by which its reader may do everything, if it is used.
+    /// Returns the cluster file, which grants full access, unless `--cacert` overrides it.
     pub fn cluster_file(&self) -> Option<&Path> {
         self.cluster_file.as_deref().filter(|_| self.cacert.is_none())
     }
 
-    /// The certificate that servers are shown, and the key to it.
+    /// Returns the paths of the client certificate and its key.
     pub fn own(&self) -> Option<(&Path, &Path)> {
         self.own_cert.as_deref().zip(self.own_key.as_deref())
     }
@@ -80,7 +80,7 @@ impl AccessArgs {
         if own.is_none() && (self.own_cert.is_some() || self.own_key.is_some()) {
             return Err("--cert and --key go together".into());
         }
-        // The file has the authority's certificate, too; who shows one of his own asks by that.
+        // The cluster file also contains the CA certificate, for use with `--cert`.
         match self.cacert.as_ref().or(self.cluster_file.as_ref()) {
             Some(ca) => access = access.with_tls(ca, own).map_err(|e| e.to_string())?,
             None if own.is_some() => return Err("--cert needs --cacert beside it".into()),
@@ -99,15 +99,15 @@ impl AccessArgs {
 }
 
 static ACCESS: OnceLock<Access> = OnceLock::new();
-/// Whether somebody has said which cluster is meant.
+/// Whether the endpoints were given explicitly.
 static NAMED: OnceLock<bool> = OnceLock::new();
 
-/// Whether the command line or the environment names the cluster's addresses.
+/// Returns whether the command line or the environment specifies the endpoints.
 pub fn named() -> bool {
     NAMED.get() == Some(&true)
 }
 
-/// What to do about a failure, if that is another thing than its words say.
+/// Returns a hint for an error message that does not already suggest a fix.
 pub fn advice(failure: &str) -> Option<&'static str> {
     if failure.contains(synod_client::NO_GRPC) || failure.contains("does not speak HTTP") {
         return Some(
@@ -136,12 +136,12 @@ pub fn advice(failure: &str) -> Option<&'static str> {
     })
 }
 
-/// What the command line says; without a word of it, that there are neither TLS nor users.
+/// Returns the access settings from the command line. The default is no TLS and no user.
 pub fn access() -> &'static Access {
     ACCESS.get_or_init(Access::default)
 }
 
-/// Reads the command line, and keeps what it says about access for all that will ask a server.
+/// Parses the command line, and stores its access settings for all later connections.
 pub fn parse<C: CommandFactory + FromArgMatches>(
     words: impl IntoIterator<Item = OsString>,
     with_tip: fn(clap::Error) -> clap::Error,
@@ -159,13 +159,13 @@ pub fn parse<C: CommandFactory + FromArgMatches>(
     }
     if has(command, "cacert") && has(command, "own_cert") {
         let args = AccessArgs::from_arg_matches(innermost).map_err(|e| e.to_string())?;
-        // Nothing has asked yet.
+        // `ACCESS` is still unset, because nothing has connected yet.
         let _ = ACCESS.set(args.open()?);
     }
     C::from_arg_matches(&all).map_err(|e| e.exit())
 }
 
-/// What the standard library says of a text that is no number, and what that means.
+/// The standard library's number parsing errors, with friendlier replacements.
 const NUMBERS: [(&str, &str); 5] = [
     ("invalid digit found in string", "a whole number is expected"),
     ("cannot parse integer from empty string", "a whole number is expected"),
@@ -174,7 +174,7 @@ const NUMBERS: [(&str, &str); 5] = [
     ("invalid float literal", "a number is expected"),
 ];
 
-/// Says what is wrong with the command line, or shows the help that was asked for, and ends.
+/// Prints a usage error or the requested help, and exits.
 fn refuse(e: &clap::Error) -> ! {
     if e.kind() == ErrorKind::ValueValidation {
         eprint!("{}", in_plain_words(&e.to_string()));
@@ -187,12 +187,12 @@ fn in_plain_words(told: &str) -> String {
     NUMBERS.iter().fold(told.to_owned(), |told, (theirs, ours)| told.replace(theirs, ours))
 }
 
-/// What was matched cannot tell: only a debug build knows there which arguments a command has.
+/// Returns whether a command defines an argument. `ArgMatches` knows only in debug builds.
 fn has(command: &Command, argument: &str) -> bool {
     command.get_arguments().any(|known| known.get_id() == argument)
 }
 
-/// A client of these members.
+/// Connects a client to the endpoints.
 pub async fn connect<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>) -> Outcome<Client> {
     Client::connect_as(endpoints, access()).await.map_err(|e| e.to_string())
 }

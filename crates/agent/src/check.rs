@@ -1,4 +1,4 @@
-//! Checks of the health of a service's instance or a candidate.
+//! Health checks for service instances and election candidates.
 
 use super::reports::Reports;
 use super::shell::{self, LeftBehind};
@@ -14,55 +14,55 @@ use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-/// How an instance's health is checked.
+/// A health check.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Check {
-    /// Somebody accepts connections there.
+    /// Passes if the address accepts a TCP connection.
     Tcp(String),
-    /// A GET is answered with a status from 200 to 399.
+    /// Passes if a GET returns a status from 200 to 399.
     Http {
-        /// HOST:PORT
+        /// The `HOST:PORT`.
         authority: String,
-        /// From its first slash on.
+        /// The path, including its leading slash.
         path: String,
     },
-    /// A command, run by `sh -c`, ends with 0.
+    /// Passes if the command, run by `sh -c`, exits with 0.
     Command(String),
-    /// It reports itself, at least so often.
+    /// Passes if the instance reports itself healthy at least this often.
     Ttl(Duration),
 }
 
-/// What is usual: see [`CheckFlags`].
+/// Defaults for [`CheckFlags`].
 const EVERY_MS: u64 = 500;
 const RISE: u32 = 2;
 const FALL: u32 = 3;
 
-/// What a round of checks that passes stands for.
+/// The result of a successful round of checks.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Passed {
-    /// All of them passed.
+    /// All checks passed.
     All,
-    /// The same, and one of them warns with these words.
+    /// All checks passed, one of them with this warning.
     Warns(String),
-    /// Nobody answers at a port, as the command does not run. The others passed.
+    /// A port check failed only because the command is not running. The other checks passed.
     Others,
 }
 
-/// By whose rules a check passes.
+/// The rules that decide whether a check passes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Rules {
-    /// Any status from 200 to 399 does.
+    /// Synod's rules: any status from 200 to 399 passes.
     #[default]
     Own,
-    /// A status from 200 to 299 does, behind redirects if they are followed. 429 is a warning, and so is a
-    /// good report with words.
+    /// Consul's rules: a status from 200 to 299 passes, after any followed redirects. A 429 status
+    /// is a warning, and so is a healthy report with a message.
     Consul {
-        /// Whether they are.
+        /// Whether to follow redirects.
         follows: bool,
     },
 }
 
-/// Redirects that one check follows.
+/// Maximum number of redirects per check.
 const REDIRECTS_MAX: usize = 10;
 
 /// How checks are done, and what they must come to.
@@ -87,41 +87,41 @@ pub struct CheckFlags {
 }
 
 impl CheckFlags {
-    /// These checks, with all else as usual.
+    /// Creates flags with the default interval and thresholds.
     pub fn usual(check: Vec<Check>) -> CheckFlags {
         CheckFlags { check, every: EVERY_MS, rise: RISE, fall: FALL, rules: Rules::Own }
     }
 
-    /// These checks so often; each result counts at once.
+    /// Creates flags with the given interval, where a single result changes the health.
     pub fn new(check: Vec<Check>, every: Duration) -> CheckFlags {
         let every = u64::try_from(every.as_millis()).unwrap_or(u64::MAX);
         CheckFlags { check, every, rise: 1, fall: 1, rules: Rules::Own }
     }
 
-    /// The same by these rules.
+    /// Sets the rules.
     pub fn by(self, rules: Rules) -> CheckFlags {
         CheckFlags { rules, ..self }
     }
 
-    /// Nothing is known yet.
+    /// Returns a health tracker in the unknown state.
     pub fn health(&self) -> Health {
         Health::new(self.rise, self.fall)
     }
 
-    /// Whether a port must answer.
+    /// Returns whether any check connects to a port.
     pub fn ask_a_port(&self) -> bool {
         self.check.iter().any(Check::asks_a_port)
     }
 
-    /// The time to live of reports, if it is checked: the shortest.
+    /// Returns the shortest TTL of any `ttl` check.
     pub fn ttl(&self) -> Option<Duration> {
         let ttl = |c: &Check| if let Check::Ttl(ttl) = c { Some(*ttl) } else { None };
         self.check.iter().filter_map(ttl).min()
     }
 
-    /// Runs all checks again and again, twice as often while one fails that has passed
-    /// before: the failure's words, or none. `reports`: what a check of kind `ttl` goes by. `command`: whether
-    /// the command runs that may answer at the ports, if it is this program that runs it.
+    /// Runs the checks periodically and sends each round's result. Checks run twice as often while
+    /// a healthy instance is failing. `reports` feeds the `ttl` checks. If this process runs the
+    /// command that serves the ports, `command` says whether it is running.
     pub fn run(
         &self,
         reports: Option<Reports>,
@@ -130,7 +130,7 @@ impl CheckFlags {
         let (tx, rx) = mpsc::channel(1);
         let (checks, every) = (self.check.clone(), Duration::from_millis(self.every.max(10)));
         let mut pace = Pace { every, usual: Duration::ZERO, health: self.health() };
-        // Who answers before the command has run is somebody else, and must go on.
+        // Ports that respond before the command starts belong to another process, and must stay up.
         let (mut ran, mut another) = (false, command.is_none());
         let rules = self.rules;
         tokio::spawn(async move {
@@ -153,22 +153,22 @@ impl CheckFlags {
     }
 }
 
-/// The least time that a check has while one before it has failed, if it has so much
-/// otherwise: a machine may be busy.
+/// Lower bound on the shortened timeout after a failure, since the machine may be busy. The timeout
+/// still never exceeds the interval.
 const TIME_IN_DOUBT: Duration = Duration::from_millis(250);
 
-/// When checks are made, and how much time they have.
+/// The schedule and timeout of checks.
 struct Pace {
-    /// Between two, and for one, unless there is doubt.
+    /// The normal interval, which is also the normal timeout.
     every: Duration,
-    /// How long the last one took that passed.
+    /// Duration of the last successful check.
     usual: Duration,
     health: Health,
 }
 
 impl Pace {
-    /// How much time the next check has: less while one fails that has passed, but enough
-    /// for one that is as slow as it was when it passed.
+    /// Returns the next check's timeout. It is shorter while health is in doubt, but still allows
+    /// for a check as slow as the last successful one.
     fn time(&self) -> Duration {
         if !self.health.is_in_doubt() {
             return self.every;
@@ -176,8 +176,8 @@ impl Pace {
         (self.every / 2).max(TIME_IN_DOUBT).max(2 * self.usual).min(self.every)
     }
 
-    /// A check ended after so long. How many results it stands for: one that hung, as many
-    /// as there would have been meanwhile of such that fail at once.
+    /// Records a check, and returns how many results it counts as. A check that hung counts as the
+    /// two fast failures that would have fit in the same time.
     fn counts(&mut self, passed: bool, took: Duration) -> u32 {
         let count = if !passed && took >= self.every { 2 } else { 1 };
         for _ in 0..count {
@@ -189,13 +189,13 @@ impl Pace {
         count
     }
 
-    /// From the begin of a check to that of the next.
+    /// Returns the time from the start of one check to the start of the next.
     fn pause(&self) -> Duration {
         if self.health.is_in_doubt() { self.every / 2 } else { self.every }
     }
 }
 
-/// All checks, up to the first that fails. `runs`: somebody must answer at their ports.
+/// Runs the checks up to the first failure. `runs` means that port checks must pass.
 async fn round(
     checks: &[Check],
     runs: bool,
@@ -249,7 +249,7 @@ impl Check {
         matches!(self, Check::Tcp(_) | Check::Http { .. })
     }
 
-    /// One check; the error says what is wrong.
+    /// Runs one check with a timeout.
     async fn run(
         &self,
         within: Duration,
@@ -303,7 +303,7 @@ async fn by_http(mut authority: String, mut path: String, rules: Rules) -> Outco
     Err(format!("http://{authority}{path}: it is the last of {REDIRECTS_MAX} redirects"))
 }
 
-/// Where a redirect leads.
+/// Resolves a redirect's location to an authority and a path.
 fn redirected(authority: &str, path: &str, place: &str) -> Option<(String, String)> {
     let place = place.split('#').next()?;
     let path = path.split('?').next()?;

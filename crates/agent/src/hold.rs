@@ -1,5 +1,4 @@
-//! A command that runs while something is held, and not a moment longer: with all
-//! that it started.
+//! Runs a command, with all its descendants, only while a lock or similar resource is held.
 
 use super::say;
 use super::signals::{Signals, asks_to_end, came_from_terminal};
@@ -16,27 +15,27 @@ use synod_client::{Session, since_boot_ms};
 use synod_keeper::{END_WITHIN, Program, Reach, exit_code_of, processes};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// What is held, for the command to see.
+/// A description of the held resource.
 pub struct Holding {
-    /// Variables of its environment.
+    /// Environment variables for the command.
     pub environment: Vec<(&'static str, String)>,
-    /// What is printed when there is no command.
+    /// The line to print if there is no command.
     pub says: String,
 }
 
-/// How a command's time ended.
+/// The way a held command ended.
 pub enum Ended {
-    /// It ended by itself, with this exit code.
+    /// The command exited with this code.
     Code(i32),
-    /// What was held is to be given back, for this reason, and it has ended.
+    /// The command was stopped so that the resource can be released, for this reason.
     Asked(String),
-    /// It was killed, for this reason: nobody knows whether it is held.
+    /// The command was killed because the resource may be lost, for this reason.
     Lost(String),
 }
 
-/// Runs the command until it ends (its exit code; 128 and the signal's number if
-/// one ended it), or until `doubt` says why it must not go on: then it is killed.
-/// Signals are passed on to it. Without a command, waits to be asked to end.
+/// Runs the command and returns its exit code (128 plus the signal number if a signal ended it).
+/// Kills the command if `doubt` resolves, and returns that reason as the error. Forwards signals to
+/// the command. Without a command, waits for a termination signal.
 pub async fn run_held(
     command: &[String],
     holding: &Holding,
@@ -50,8 +49,8 @@ pub async fn run_held(
     }
 }
 
-/// The same, but also until `leave` says why what is held is to be given back: then
-/// the command is asked to end, and killed if it takes too long.
+/// Like `run_held`, but also terminates the command gracefully when `leave` resolves, and kills it
+/// if it takes too long.
 pub async fn run_until(
     command: &[String],
     holding: &Holding,
@@ -61,13 +60,13 @@ pub async fn run_until(
     leave: impl Future<Output = String>,
 ) -> Outcome<Ended> {
     tokio::pin!(doubt, leave);
-    // This process may have stood still when it was given what it holds now.
+    // This process may have been paused since it acquired the resource.
     if let Ok(why) = tokio::time::timeout(Duration::ZERO, doubt.as_mut()).await {
         return Ok(Ended::Lost(format!("nothing was begun: {why}")));
     }
     let Some((program, args)) = command.split_first() else {
         say::out(&holding.says);
-        // A person would wonder why it does not end.
+        // Tell an interactive user why this does not exit.
         if std::io::stderr().is_terminal() {
             say::note("no command was given, so this is held until Ctrl-C");
         }
@@ -93,7 +92,7 @@ pub async fn run_until(
         tokio::select! {
             status = held.program.ended() => {
                 let status = status.map_err(|e| format!("{program}: {e}"))?;
-                // What it left behind must not outlive the lock either.
+                // Leftover descendants must not outlive the lock either.
                 let lost = tokio::select! {
                     biased;
                     () = held.rest_ends(&status, session) => None,
@@ -105,7 +104,7 @@ pub async fn run_until(
                     return Ok(Ended::Lost(format!("what {program} had started was killed: {why}")));
                 }
                 return Ok(match asked {
-                    // It was asked to end by others besides: they mean this process too.
+                    // If a termination signal arrived as well, this process should exit too.
                     Some(why) if !told_to_end => Ended::Asked(why),
                     _ => match held.was_lost(status, doubt.as_mut()).await {
                         Some(why) => Ended::Lost(format!("{program} was killed: {why}")),
@@ -114,7 +113,7 @@ pub async fn run_until(
                 });
             }
             why = &mut doubt => {
-                // Nobody may act on a lock that others can have.
+                // The command must not act on a lock that others may hold.
                 held.kill().await;
                 return Ok(Ended::Lost(format!("{program} was killed: {why}")));
             }
@@ -136,11 +135,11 @@ fn code_of(status: ExitStatus) -> i32 {
     status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))
 }
 
-/// Why a command does not run.
+/// The reason a command did not start.
 enum Unstarted {
-    /// It cannot; the exit code that tells so.
+    /// Spawning failed; `code` is the exit code to report.
     Not { code: i32, why: String },
-    /// When it was about to begin, it was not known any more whether it might.
+    /// The session's deadline passed just before the command would have started.
     Lost(String),
 }
 
@@ -165,18 +164,18 @@ impl Unstarted {
     }
 }
 
-/// The command's process, and those that it starts: a group of its own, or at a terminal
-/// a part of this process's group.
+/// A running command and its descendants. They have their own process group, except at a terminal,
+/// where they share this process's group.
 pub struct Held {
     /// The command itself.
     pub program: Program,
-    /// What ends it if this process cannot.
+    /// The watchdog, which kills the command if this process cannot.
     pub watchdog: Watchdog,
     terminal: Option<Terminal>,
 }
 
 impl Held {
-    /// Starts it in the background: it does not read from a terminal.
+    /// Starts the command in the background, without terminal input.
     pub fn spawn(
         program: &str,
         args: &[String],
@@ -186,7 +185,7 @@ impl Held {
         Held::start(program, args, holding, session, None).map_err(Unstarted::words)
     }
 
-    /// Starts it: at a terminal in this process's group, otherwise in one of its own.
+    /// Starts the command, in this process's group if `terminal` is set and otherwise in a new one.
     fn start(
         program: &str,
         args: &[String],
@@ -211,8 +210,8 @@ impl Held {
         Ok(Held { program, watchdog, terminal })
     }
 
-    /// Asks it to end and waits for that, with all that it started. It is killed if that
-    /// takes too long, if the session comes to be in doubt, or when `at_once` returns.
+    /// Terminates the command and its descendants, and waits for them. Kills them on timeout, when
+    /// the session is in doubt, or when `at_once` resolves.
     pub async fn end(mut self, session: &Session, at_once: impl Future<Output = ()>) {
         self.program.ask(Signal::TERM);
         let too_late = async {
@@ -228,8 +227,7 @@ impl Held {
         }
     }
 
-    /// Returns when it has ended, with all that was asked to end with it. Meanwhile it may go
-    /// on: its watchdog must not think otherwise.
+    /// Waits for the command and its signaled descendants to exit, while feeding the watchdog.
     async fn has_ended(&mut self, session: &Session) {
         loop {
             tokio::select! {
@@ -244,13 +242,13 @@ impl Held {
         }
     }
 
-    /// Kills it with all that it started, in other groups too, and waits for its end.
+    /// Kills the command and its descendants, in any process group, and waits for it to exit.
     pub async fn kill(&mut self) {
         self.program.kill();
         let _ = self.program.ended().await;
     }
 
-    /// If the command was asked to end, and has: what it had started has some time to end, too.
+    /// After a requested termination, gives the command's descendants time to exit too.
     async fn rest_ends(&mut self, status: &ExitStatus, session: Option<&Session>) {
         let ended_by = |s: &Signal| came_from_terminal(*s) && code_of(*status) == 128 + s.as_raw();
         let typed = [Signal::INT, Signal::QUIT].into_iter().find(ended_by);
@@ -265,8 +263,8 @@ impl Held {
         }
     }
 
-    /// Why it was killed because it might not go on, if it was: by its watchdog, when this
-    /// process did not come to do it.
+    /// Returns the reason if the command was killed for losing the resource. The watchdog does that
+    /// when this process is too late.
     async fn was_lost(
         &mut self,
         status: ExitStatus,
@@ -284,8 +282,8 @@ impl Held {
         }
     }
 
-    /// A signal that came for it: what asks it to end is for all that it started, what
-    /// has a meaning of its own for it alone.
+    /// Forwards a signal. Termination signals go to the descendants too, and application-defined
+    /// signals only to the command.
     fn pass_on(&mut self, signal: Signal) {
         let has_it = self.terminal.is_some() && came_from_terminal(signal);
         if signal == Signal::CONT || (has_it && asks_to_end(signal)) {
@@ -297,8 +295,8 @@ impl Held {
         }
     }
 
-    /// At a terminal: follows the command when it is stopped, and lets go what it has left
-    /// behind that has ended.
+    /// Handles `SIGCHLD` at a terminal: stops this process if the command was stopped, and reaps
+    /// orphans.
     async fn children_changed(&mut self) {
         let (Some(terminal), Some(command)) = (&self.terminal, self.program.pid()) else { return };
         terminal.follow_stop(command).await;
@@ -306,14 +304,13 @@ impl Held {
     }
 }
 
-/// What the command's process does before its program begins: it names itself to its
-/// watchdog, so that it never runs without one, looks whether it is too late for it, and
-/// is stopped by its terminal as usual.
+/// Installs the pre-exec hook. The child registers its PID with the watchdog, so it never runs
+/// unguarded, then checks the deadline and restores the job control signals.
 #[allow(unsafe_code)]
 fn before_it_begins(command: &mut Command, watchdog: i32, until: u64, stops: Option<AtFirst>) {
     let prepare = move || {
         Named::tell_own(watchdog)?;
-        // All may have stood still since its holder looked.
+        // Everything may have been paused since the holder last checked.
         if until <= since_boot_ms() {
             return Err(std::io::Error::from_raw_os_error(libc::ETIMEDOUT));
         }
@@ -322,7 +319,7 @@ fn before_it_begins(command: &mut Command, watchdog: i32, until: u64, stops: Opt
         }
         Ok(())
     };
-    // SAFETY: it takes no memory and no locks, and only makes system calls.
+    // SAFETY: the closure does not allocate or take locks, and only makes system calls.
     unsafe {
         command.pre_exec(prepare);
     }

@@ -1,8 +1,8 @@
-//! Programs that run while something is held, and what every command needs beside that: access to
-//! a cluster, and words on a terminal.
+//! Supervises programs that run while a resource is held. Also provides what every command needs:
+//! cluster access and terminal output.
 //!
-//! A lock, an office or a session is held by a process. The program that relies on it is ended, with
-//! all that it has started, before the cluster can give it to somebody else.
+//! A process holds a lock, a leadership or a session. The program that relies on it is terminated,
+//! with all its descendants, before the cluster can grant it to another holder.
 
 pub mod access;
 pub mod check;
@@ -20,5 +20,5 @@ pub use say::{note, printable};
 pub use synod_client::reason as words;
 pub use synod_keeper::processes;
 
-/// What went wrong, in words for the person who typed the command.
+/// A result whose error is a message for the user.
 pub type Outcome<T = ()> = Result<T, String>;

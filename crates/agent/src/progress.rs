@@ -1,10 +1,10 @@
-//! A line that tells how far long work is; silent where nobody looks.
+//! A progress line on stderr, shown only if that is a terminal.
 
 use std::cell::Cell;
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-/// How far one long piece of work is.
+/// The progress of one long-running operation.
 pub struct Progress {
     what: &'static str,
     shown: Cell<Option<Instant>>,
@@ -12,17 +12,17 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Nothing is done yet.
+    /// Creates a progress line labeled `what`.
     pub fn new(what: &'static str) -> Progress {
         Progress { what, shown: Cell::new(None), visible: std::io::stderr().is_terminal() }
     }
 
-    /// Bytes done of a total; shown at most a few times a second.
+    /// Shows progress in bytes, at most five times per second.
     pub fn show(&self, done: u64, total: u64) {
         self.say(done, total, |total| format!("{} MiB", total >> 20));
     }
 
-    /// The same for a number of things.
+    /// Shows progress as a count of items.
     pub fn count(&self, done: u64, total: u64) {
         self.say(done, total, |total| total.to_string());
     }

@@ -1,5 +1,5 @@
-//! What an instance reports of itself, and whether it still does: its reports are
-//! its heartbeats, judged by their rhythm.
+//! Tracks an instance's health reports. They double as heartbeats for a phi accrual failure
+//! detector.
 
 use crate::Outcome;
 use clap::Args;
@@ -9,9 +9,9 @@ use synod_client::Client;
 use synod_coord::{PhiDetector, PhiOptions, Report, report_key};
 use tokio::sync::mpsc;
 
-/// Between two looks whether it has fallen silent.
+/// Polling interval for missed reports.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// Pause before the reports are followed anew.
+/// Delay before watching the reports again after an error.
 const AFTER_FAILURE: Duration = Duration::from_millis(200);
 
 /// How the rhythm of reports is judged.
@@ -34,7 +34,7 @@ fn parse_phi(text: &str) -> Result<f64, String> {
 }
 
 impl PhiFlags {
-    /// A silence counts when its time is over, and not before.
+    /// Disables the phi detector, so that only the TTL applies.
     pub fn off() -> PhiFlags {
         PhiFlags { phi: 0.0, phi_pause: 0 }
     }
@@ -51,7 +51,7 @@ impl PhiFlags {
 struct Heard {
     begun: Instant,
     last: Option<(u64, Report)>,
-    /// Since when it is silent, in words, if it is.
+    /// The failure message, if the instance has stopped reporting.
     silent: Option<String>,
     rhythm: PhiDetector,
 }
@@ -61,7 +61,7 @@ struct Heard {
 pub struct Reports(Arc<Mutex<Heard>>);
 
 impl Reports {
-    /// Follows the reports of an instance from now on; older ones say nothing.
+    /// Starts watching an instance's reports. Earlier reports are ignored.
     pub fn follow(client: &Client, service: &str, instance: &str, phi: &PhiFlags) -> Reports {
         let rhythm = PhiDetector::new(phi.options());
         let heard = Heard { begun: Instant::now(), last: None, silent: None, rhythm };
@@ -92,9 +92,9 @@ impl Reports {
         heard.silent = None;
     }
 
-    /// That the instance has fallen silent, each time that it does; never without a time
-    /// to live. It is looked at often, and what is heard needs no further looks: the
-    /// detector has weighed how sure it is.
+    /// Returns a channel that receives a message each time the instance stops reporting, or never
+    /// if `ttl` is `None`. One message is conclusive, because the detector already accounts for
+    /// uncertainty.
     pub fn silences(&self, ttl: Option<Duration>) -> mpsc::Receiver<String> {
         let (tx, rx) = mpsc::channel(1);
         let all = self.clone();
@@ -115,7 +115,7 @@ impl Reports {
         rx
     }
 
-    /// Whether the instance is well, by its last report and by when that came; if so, that report's words.
+    /// Returns the last report's message if that report is healthy and recent, or else an error.
     pub fn judge(&self, ttl: Duration) -> Outcome<String> {
         let mut heard = self.heard();
         let Some((_, report)) = &heard.last else {
@@ -133,7 +133,7 @@ impl Reports {
 }
 
 impl Heard {
-    /// Why it is taken to be silent, if it is: in the words of when that was found.
+    /// Returns why the instance counts as silent, if it does. The first message is kept.
     fn silence(&mut self, ttl: Duration) -> Option<String> {
         let now = self.begun.elapsed().as_millis() as u64;
         let silence = now.saturating_sub(self.last.as_ref()?.0);

@@ -1,27 +1,27 @@
-//! What a command that holds something says. Its reader may go away, and what is held
-//! must not go with it: a word that nobody reads is dropped.
+//! Output for commands that hold a resource. Write errors are ignored, so that a closed pipe does
+//! not release the resource.
 
 use std::io::Write;
 
-/// A line for who reads the results.
+/// Prints a line to stdout.
 pub fn out(line: &str) {
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{line}").and_then(|()| out.flush());
 }
 
-/// A line for who watches, behind this program's name; or several, if this program has broken them.
+/// Prints a message to stderr, prefixed with `synod:`. Escapes control characters except newlines.
 pub fn note(text: &str) {
     let lines: Vec<String> = text.split('\n').map(printable).collect();
     let _ = writeln!(std::io::stderr().lock(), "synod: {}", lines.join("\n"));
 }
 
-/// Prints a line that holds texts of others: whatever they are, it stays one line.
+/// Prints a line that contains untrusted text, escaped so that it stays one line.
 #[macro_export]
 macro_rules! line {
     ($($arg:tt)*) => { println!("{}", $crate::printable(&format!($($arg)*))) };
 }
 
-/// A text of somebody else's, which must not write on the terminal what it likes.
+/// Escapes control characters in untrusted text, so that it cannot manipulate the terminal.
 pub fn printable(text: &str) -> String {
     let acts = |c: char| c.is_control() || turns(c);
     text.chars()
@@ -29,7 +29,7 @@ pub fn printable(text: &str) -> String {
         .collect()
 }
 
-/// Unicode's Bidi_Control: these reorder the rest of the line, so one name can look like another.
+/// Matches Unicode's Bidi_Control characters, which reorder text and so can disguise a name.
 fn turns(c: char) -> bool {
     matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

@@ -1,21 +1,21 @@
-//! Commands of checks and hooks, run by `sh -c`: each with all that it starts a process
-//! group of its own, which ends as a whole, and with what it started in others.
+//! Runs check and hook commands with `sh -c`. Each gets its own process group, which is killed as a
+//! whole along with descendants in other groups.
 
 use crate::Outcome;
 use std::process::{Command, Stdio};
 use synod_keeper::{Program, Reach};
 
-/// What becomes of what a command that succeeded has left running.
+/// The policy for processes that a successful command leaves running.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum LeftBehind {
-    /// It is what the command was for: a hook may start a server.
+    /// Keep them: a hook may start a server.
     Stays,
-    /// It ends too.
+    /// Kill them.
     Ends,
 }
 
-/// Runs a command to its end. When it fails, or when nobody waits for it any more, all
-/// that it started is killed with it.
+/// Runs a command to completion. If it fails or the future is dropped, kills the command and its
+/// descendants.
 pub async fn run(
     command: &str,
     environment: &[(&'static str, String)],

@@ -1,5 +1,5 @@
-//! Signals to a command that holds something, as it takes them: they are for the
-//! command that it runs, and none of them must leave behind what is held.
+//! Signal handling for a process that holds a resource. Signals are meant for the command it runs,
+//! and must not make it exit without releasing the resource.
 
 use crate::Outcome;
 use rustix::process::Signal;
@@ -8,16 +8,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// By these a process is asked to end.
+/// Termination signals.
 const END: [Signal; 4] = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT];
-/// These mean what the command takes them for; by the last a shell lets a job go on.
+/// Other forwarded signals: the application-defined ones, and `CONT`, which resumes a job.
 const OTHERS: [Signal; 3] = [Signal::USR1, Signal::USR2, Signal::CONT];
 
-/// The signals that came. From the first of them that listens on, none ends this process.
+/// A stream of incoming signals. Once one exists, these signals no longer kill this process.
 pub struct Signals(Vec<(Signal, tokio::signal::unix::Signal)>);
 
 impl Signals {
-    /// What was ignored when this process began (`nohup`) stays ignored, for the command
+    /// Starts listening. Signals ignored at startup, as under `nohup`, stay ignored for the command
     /// too.
     pub fn listen() -> Outcome<Signals> {
         note_origins();
@@ -29,7 +29,7 @@ impl Signals {
         wanted.map(open).collect::<Outcome<_>>().map(Signals)
     }
 
-    /// The next one.
+    /// Waits for the next signal.
     pub async fn next(&mut self) -> Signal {
         std::future::poll_fn(|cx| {
             for (signal, stream) in &mut self.0 {
@@ -42,7 +42,7 @@ impl Signals {
         .await
     }
 
-    /// The next one by which this process is asked to end.
+    /// Waits for the next termination signal.
     pub async fn end(&mut self) -> Signal {
         loop {
             let signal = self.next().await;
@@ -53,21 +53,21 @@ impl Signals {
     }
 }
 
-/// Whether a process that gets it is to end.
+/// Returns whether this is a termination signal.
 pub fn asks_to_end(signal: Signal) -> bool {
     END.contains(&signal)
 }
 
-/// The signals (a bit for each, by its number) whose latest one was typed at a terminal.
+/// Bit set, by signal number, of the signals whose last delivery came from the terminal.
 static TYPED: AtomicU64 = AtomicU64::new(0);
 
-/// Whether the latest one of these signals was typed at the terminal (Ctrl-C): then the
-/// whole job there has it.
+/// Returns whether the signal's last delivery came from the terminal, as with Ctrl-C. In that case
+/// the whole foreground job received it.
 pub fn came_from_terminal(signal: Signal) -> bool {
     TYPED.load(Ordering::Relaxed) & (1 << signal.as_raw()) != 0
 }
 
-/// From now on it is noted where a signal comes from that can be typed.
+/// Installs handlers that record the origin of `INT` and `QUIT`.
 #[allow(unsafe_code)]
 fn note_origins() {
     static ONCE: Once = Once::new();
@@ -75,20 +75,20 @@ fn note_origins() {
         for signal in [Signal::INT, Signal::QUIT].into_iter().filter(|s| !is_ignored(*s)) {
             let bit = 1 << signal.as_raw();
             let note = move |info: &libc::siginfo_t| {
-                // The kernel's own codes are positive, those of processes are not.
+                // `si_code` is positive only for signals sent by the kernel.
                 match info.si_code > 0 {
                     true => TYPED.fetch_or(bit, Ordering::Relaxed),
                     false => TYPED.fetch_and(!bit, Ordering::Relaxed),
                 };
             };
-            // SAFETY: it changes an atomic number, as a signal's handler may. If it cannot
-            // be set, all signals are taken for those of processes.
+            // SAFETY: the handler only updates an atomic, which is async-signal-safe. If
+            // registration fails, all signals count as sent by processes.
             let _ = unsafe { signal_hook_registry::register_sigaction(signal.as_raw(), note) };
         }
     });
 }
 
-/// What became of a wait.
+/// Formats the error for a wait that a signal interrupted.
 pub fn while_waiting(signal: Signal) -> String {
     let what = if signal == Signal::INT { "interrupted" } else { "terminated" };
     format!("{what} while waiting")
@@ -97,7 +97,7 @@ pub fn while_waiting(signal: Signal) -> String {
 #[allow(unsafe_code)]
 fn is_ignored(signal: Signal) -> bool {
     let mut now = std::mem::MaybeUninit::<libc::sigaction>::uninit();
-    // SAFETY: asks for an action and sets none; the answer is read only if there is one.
+    // SAFETY: this only queries the action, and the result is read only on success.
     unsafe {
         libc::sigaction(signal.as_raw(), std::ptr::null(), now.as_mut_ptr()) == 0
             && now.assume_init().sa_sigaction == libc::SIG_IGN

@@ -1,41 +1,40 @@
-//! A terminal, and a command that is held there. The command stays in the group of the
-//! shell's job (a pipeline, a script), as with `env` or `nice`: so all of the job may
-//! read from the terminal, and what is typed there (Ctrl-C, Ctrl-Z) reaches all of it.
-//! Its holder is stopped when the command is, and only then: a command does not run on
-//! while nobody keeps its session alive.
+//! Job control for a held command at a terminal. As with `env` or `nice`, the command stays in the
+//! process group of the shell's job (a pipeline or script). The whole job can therefore read the
+//! terminal and receives Ctrl-C and Ctrl-Z. The holder stops only when the command does, so the
+//! command never runs without its session being kept alive.
 
 use super::signals::came_from_terminal;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use std::time::Duration;
 
-/// By these a terminal stops a job.
+/// The job control signals with which a terminal stops a job.
 const STOPS: [i32; 3] = [libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU];
-/// Exit code of a command that an interruption has ended.
+/// Exit code of a command killed by `SIGINT`.
 pub const INTERRUPTED: i32 = 128 + libc::SIGINT;
-/// All of a job goes on at once, but not all of it in the same moment.
+/// Delay before rechecking a stop, because a job's processes do not resume simultaneously.
 const LASTS: Duration = Duration::from_millis(50);
 
-/// The terminal that this process has. As long as this lives, what the terminal stops a
-/// job with does not stop this process.
+/// This process's controlling terminal. While this value exists, the process ignores the terminal's
+/// stop signals.
 pub struct Terminal(AtFirst);
 
-/// What the signals of [`STOPS`] did when this process began.
+/// The original dispositions of the [`STOPS`] signals.
 #[derive(Clone, Copy)]
 pub struct AtFirst([libc::sighandler_t; 3]);
 
 impl Terminal {
-    /// `None`: it has none.
+    /// Returns `None` if there is no controlling terminal.
     pub fn of_job() -> Option<Terminal> {
         std::fs::File::open("/dev/tty").ok()?;
         Some(Terminal(AtFirst(STOPS.map(|signal| set(signal, libc::SIG_IGN)))))
     }
 
-    /// For the command, which is stopped as usual.
+    /// Returns the original dispositions, so that the command can be stopped normally.
     pub fn at_first(&self) -> AtFirst {
         self.0
     }
 
-    /// If the terminal has stopped the command: stops this process too, until it goes on.
+    /// Stops this process too if the terminal has stopped the command, until the job resumes.
     pub async fn follow_stop(&self, command: Pid) {
         if is_stopped(command) {
             tokio::time::sleep(LASTS).await;
@@ -53,7 +52,7 @@ impl Drop for Terminal {
 }
 
 impl AtFirst {
-    /// Makes it so again; only by system calls.
+    /// Restores the dispositions, using only system calls.
     pub fn restore(self) {
         for (signal, action) in STOPS.into_iter().zip(self.0) {
             set(signal, action);
@@ -61,7 +60,7 @@ impl AtFirst {
     }
 }
 
-/// Whether the terminal has stopped this child, and not somebody by `SIGSTOP`.
+/// Returns whether the child was stopped by the terminal rather than by `SIGSTOP`.
 fn is_stopped(child: Pid) -> bool {
     let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     let status = waitid(WaitId::Pid(child), options).ok().flatten();
@@ -69,8 +68,8 @@ fn is_stopped(child: Pid) -> bool {
     STOPS.iter().any(|signal| by == Some(*signal))
 }
 
-/// Ends this process with its command's exit code. A command that Ctrl-C has ended takes
-/// this process with it in the same way: a shell goes by that to end its script.
+/// Exits with the command's exit code. If Ctrl-C killed the command, this process dies of `SIGINT`
+/// too, which tells a shell to abort its script.
 pub fn exit(code: i32) -> ! {
     if code == INTERRUPTED && came_from_terminal(Signal::INT) {
         set(libc::SIGINT, libc::SIG_DFL);
@@ -81,7 +80,7 @@ pub fn exit(code: i32) -> ! {
 
 #[allow(unsafe_code)]
 fn set(signal: i32, to: libc::sighandler_t) -> libc::sighandler_t {
-    // SAFETY: sets what a signal does to what ignores it, to the default, or to what it
-    // was before, and so to no code that is not there.
+    // SAFETY: the disposition is `SIG_IGN`, `SIG_DFL` or the previous one, so it never points to
+    // invalid code.
     unsafe { libc::signal(signal, to) }
 }

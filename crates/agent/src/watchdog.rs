@@ -1,11 +1,9 @@
-//! The watchdog of a held command: a process of its own that ends the command when
-//! its holder dies, or when the holder has not said in time that it may go on (it
-//! may be paused, and could not end the command itself). It is there before the
-//! command, which names itself before its program begins.
+//! The watchdog of a held command: a separate process that kills the command if its holder dies or
+//! fails to extend the deadline in time. A paused holder could not do that itself. The watchdog
+//! starts first, and the command registers its PID before exec.
 //!
-//! It reads lines on its standard input: until when, in milliseconds of the machine's
-//! monotonic clock, the command may run; and `pid` with the command's process. The end
-//! of the input is the end of the holder.
+//! The watchdog reads lines from stdin: either the deadline, in milliseconds on the machine's
+//! monotonic clock, or `pid` followed by the command's PID. EOF means the holder has died.
 
 use super::say;
 use super::signals::Signals;
@@ -25,16 +23,16 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::process::ChildStdin;
 use tokio::time::Instant;
 
-/// Its name for the system.
+/// The watchdog's process name.
 const NAME: &str = "hold-watchdog";
-/// A sleep does not see that the machine was suspended: none is longer.
+/// Maximum sleep, because timers do not advance while the machine is suspended.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Pause when there is nothing more to tell, or a watchdog could not be started.
+/// Minimum interval between deadline updates, and delay after a failed watchdog start.
 const REST: Duration = Duration::from_millis(20);
 
-/// How long it takes the system to do with a process whose pipes are closed, at most.
+/// Maximum wait for a process to finish exiting after its pipes close.
 const GONE_WITHIN: Duration = Duration::from_millis(200);
-/// How long it takes a watchdog to end that has ended its command, at most.
+/// Maximum wait for a watchdog to exit after it has killed its command.
 const ENDS_WITHIN: Duration = Duration::from_millis(500);
 
 /// Arguments of the watchdog: what it needs to know it reads.
@@ -42,11 +40,11 @@ const ENDS_WITHIN: Duration = Duration::from_millis(500);
 pub struct WatchdogArgs {}
 
 impl WatchdogArgs {
-    /// Watches over a command until its holder ends.
+    /// Guards a command until its holder exits or its deadline passes.
     pub async fn run(self) -> Outcome {
         let _ = CString::new(NAME).map(|name| rustix::thread::set_name(&name));
         let holder = getppid();
-        // What asks a command to end may reach its watchdog, too: it ends after it.
+        // Ignore termination signals meant for the command; the watchdog must outlive it.
         let _deaf = Signals::listen()?;
         let mut told = Told::on_stdin()?;
         let why = loop {
@@ -55,7 +53,7 @@ impl WatchdogArgs {
                 biased;
                 open = told.more() => open,
                 () = late(until) => {
-                    // If it was this process that stood still, it was told more meanwhile.
+                    // If the watchdog itself was paused, newer deadlines may be in the pipe.
                     let open = told.take(|pipe, bytes| Ok(rustix::io::read(pipe, bytes)?));
                     if told.is_late() {
                         break "its holder has not said in time that it may go on";
@@ -76,9 +74,9 @@ impl WatchdogArgs {
     }
 }
 
-/// Returns when the system has done with the holder, whose pipes close before that. A group
-/// that loses its last parent then and is stopped already gets `HUP` and goes on: the
-/// command would die of that, and what it started in other groups could not be found.
+/// Waits until the holder has fully exited, which is after its pipes close. A group that is already
+/// stopped when it is orphaned gets `HUP` and `CONT`. That would kill the command and make its
+/// descendants in other groups untraceable.
 async fn orphaned_by(holder: Option<Pid>) {
     let late = Instant::now() + GONE_WITHIN;
     while getppid() == holder && Instant::now() < late {
@@ -86,10 +84,10 @@ async fn orphaned_by(holder: Option<Pid>) {
     }
 }
 
-/// What the holder has told.
+/// The state received from the holder.
 struct Told {
     pipe: Receiver,
-    /// The beginning of a line.
+    /// Buffered partial line.
     rest: Vec<u8>,
     until: Option<u64>,
     pid: Option<Pid>,
@@ -103,12 +101,12 @@ impl Told {
         Ok(Told { pipe, rest: Vec::new(), until: None, pid: None })
     }
 
-    /// Returns when there was more; whether there can be more yet.
+    /// Waits for input and reads it. Returns whether the pipe is still open.
     async fn more(&mut self) -> bool {
         self.pipe.readable().await.is_ok() && self.take(Receiver::try_read)
     }
 
-    /// Takes all that is there; whether there can be more.
+    /// Reads all available input. Returns whether the pipe is still open.
     fn take(&mut self, read: impl Fn(&Receiver, &mut [u8]) -> std::io::Result<usize>) -> bool {
         let mut bytes = [0; 512];
         loop {
@@ -133,14 +131,13 @@ impl Told {
         }
     }
 
-    /// Whether the command may not run any longer. One that is about to begin is still to
-    /// be heard of.
+    /// Returns whether the deadline has passed. Always false until the command has sent its PID.
     fn is_late(&self) -> bool {
         self.pid.is_some() && self.until.is_some_and(|until| until <= since_boot_ms())
     }
 }
 
-/// Returns at that time since the machine was started; never, if there is none.
+/// Sleeps until the given milliseconds since boot, or forever if `until` is `None`.
 async fn late(until: Option<u64>) {
     let Some(until) = until else { return std::future::pending().await };
     loop {
@@ -152,26 +149,26 @@ async fn late(until: Option<u64>) {
     }
 }
 
-/// The holder's end of it.
+/// The holder's handle to its watchdog.
 pub struct Watchdog {
     process: Program,
-    /// Writes to it do not block.
+    /// The watchdog's stdin, in non-blocking mode.
     input: Option<ChildStdin>,
-    /// The command's.
+    /// The command's PID.
     pid: Option<Pid>,
     has_killed: bool,
 }
 
 impl Watchdog {
-    /// Starts one, which knows from the first until when the command may run.
+    /// Starts a watchdog and sends it the initial deadline.
     pub fn start(session: Option<&Session>) -> Outcome<Watchdog> {
-        // This program, also if its file was replaced meanwhile. Neither its name nor its
-        // command line has `synod` in it: who kills all holders by that must not kill it.
+        // `/proc/self/exe` works even if the binary was replaced. The name and command line omit
+        // `synod`, so that killing all holders by that name spares the watchdog.
         let mut command = Command::new("/proc/self/exe");
         command.arg0(NAME).arg("watchdog");
         command.stdin(Stdio::piped()).stdout(Stdio::null());
         let failed = |e| format!("cannot start the watchdog: {e}");
-        // In a group of its own: what is meant for the holder must not end it.
+        // Use a separate process group, so that signals for the holder miss the watchdog.
         let mut process = Program::start(&mut command, Reach::Group).map_err(failed)?;
         let input = process.stdin.take().map(ChildStdin::from_std).transpose().map_err(failed)?;
         let watchdog = Watchdog { process, input, pid: None, has_killed: false };
@@ -179,12 +176,12 @@ impl Watchdog {
         Ok(watchdog)
     }
 
-    /// Where the command, before its program begins, writes [`Named`].
+    /// Returns the file descriptor to which the command writes [`Named`] before exec.
     pub fn input(&self) -> i32 {
         self.input.as_ref().map_or(-1, |input| input.as_raw_fd())
     }
 
-    /// Whether it has killed the command: it ends in order only then, and at once.
+    /// Returns whether the watchdog killed the command. Only then does it promptly exit with 0.
     pub async fn has_killed(&mut self) -> bool {
         if !self.has_killed {
             let end = tokio::time::timeout(ENDS_WITHIN, self.process.ended()).await;
@@ -193,14 +190,13 @@ impl Watchdog {
         self.has_killed
     }
 
-    /// The command was started, as this process.
+    /// Records the PID of the started command.
     pub fn over(&mut self, pid: Option<Pid>) {
         self.pid = pid;
     }
 
-    /// Tells it, now and then, until when the command may run. Returns when it is time to tell
-    /// it again. A watchdog that has ended is followed by another; if there can be none,
-    /// the command is killed.
+    /// Feeds the watchdog the current deadline, and returns when the next update is due. Replaces a
+    /// watchdog that has died, or kills the command if that fails.
     pub async fn keep_quiet(&mut self, session: Option<&Session>) {
         let again = self.tell_deadline(session);
         let doubt = async {
@@ -242,7 +238,7 @@ impl Watchdog {
         }
     }
 
-    /// For how long that holds.
+    /// Sends the deadline, and returns the time until the next update.
     fn tell_deadline(&self, session: Option<&Session>) -> Duration {
         let Some(session) = session else { return LOOK_EVERY };
         let until = session.may_run_until_ms();
@@ -253,26 +249,25 @@ impl Watchdog {
 
     fn tell(&self, line: &[u8]) {
         if let Some(input) = &self.input {
-            // If it is gone there is nobody to tell.
+            // A dead watchdog needs no update.
             let _ = rustix::io::write(input.as_fd(), line);
         }
     }
 }
 
 impl Drop for Watchdog {
-    /// The command has ended. The watchdog must be gone before its input ends.
+    /// Kills the watchdog before its stdin closes, which it would take as the holder's death.
     fn drop(&mut self) {
         self.process.signal(Signal::KILL);
         let _ = self.process.wait();
     }
 }
 
-/// The line that names a process; of one length, so that it can be made without
-/// memory.
+/// The `pid` line of the protocol. It has a fixed length so that it needs no allocation.
 pub struct Named([u8; 15]);
 
 impl Named {
-    /// The line for a process.
+    /// Formats the line for a PID.
     pub fn of(pid: i32) -> Named {
         let mut line = *b"pid 0000000000\n";
         let mut rest = pid.unsigned_abs();
@@ -283,12 +278,12 @@ impl Named {
         Named(line)
     }
 
-    /// Writes it, as the process itself: for one between its fork and its program, so
-    /// it only makes system calls.
+    /// Writes the calling process's line. Runs between fork and exec, so it only makes system
+    /// calls.
     #[allow(unsafe_code)]
     pub fn tell_own(input: i32) -> std::io::Result<()> {
         let line = Named::of(rustix::process::getpid().as_raw_pid()).0;
-        // SAFETY: the bytes are this function's own; a closed descriptor is an error.
+        // SAFETY: the buffer is a live local, and a closed descriptor only causes an error.
         let written = unsafe { libc::write(input, line.as_ptr().cast(), line.len()) };
         if written == line.len() as isize { Ok(()) } else { Err(std::io::Error::last_os_error()) }
     }

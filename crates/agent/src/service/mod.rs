@@ -1,5 +1,5 @@
-//! The agent of one instance: keeps its session, checks its health, contends for
-//! the office, and promotes and demotes it.
+//! The agent of one service instance: keeps its session alive, runs its health checks, campaigns
+//! for leadership, and promotes and demotes the instance.
 
 mod record;
 
@@ -24,109 +24,109 @@ use synod_coord::{
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-/// For how long an instance that stepped aside leaves the office to others, at most.
+/// Maximum time that an instance stays out of the election after stepping aside.
 const ASIDE: Duration = Duration::from_secs(5);
-/// How long a hook may take.
+/// Timeout for a hook.
 const HOOK_WITHIN: Duration = Duration::from_secs(30);
-/// Pause before who cannot contend tries again.
+/// Delay before campaigning again after an error.
 const AFTER_REFUSAL: Duration = Duration::from_secs(1);
-/// Between two looks whether another has followed.
+/// Polling interval for a successor during a handover.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// How long a command may take until its ports answer.
+/// Time allowed for a command's ports to start responding.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
-/// A command that has run for so long has begun well.
+/// Uptime after which a command counts as stable.
 const STEADY_AFTER: Duration = Duration::from_secs(10);
-/// A command that has ended so often, and never ran for that long, is taken for broken.
+/// Number of exits without a stable run after which a command counts as broken.
 const ENDS_MAX: u32 = 2;
-/// Pause before a call to the cluster is made again.
+/// Delay before retrying a call to the cluster.
 pub const AFTER_FAILURE: Duration = Duration::from_millis(200);
-/// When it is said that the cluster does not answer.
+/// Delay before reporting that the cluster does not respond.
 const TELL_AFTER: Duration = Duration::from_secs(2);
-/// How long the cluster is waited for when a lock is given back.
+/// Timeout for releasing the lock or closing the session.
 const RELEASE_WITHIN: Duration = Duration::from_secs(2);
 
-/// What an agent was asked to do.
+/// An agent's configuration.
 pub struct Plan {
-    /// The service.
+    /// The service name.
     pub service: String,
-    /// Its name among the instances.
+    /// The instance name.
     pub instance: String,
-    /// Where clients reach it.
+    /// The address that clients connect to.
     pub address: String,
-    /// Its share of the load, beside the others.
+    /// The relative load-balancing weight.
     pub weight: Option<u32>,
-    /// Its release.
+    /// The instance's release version.
     pub version: String,
-    /// What it says of itself, for programs that choose instances by it.
+    /// Tags by which other programs select instances.
     pub tags: Vec<String>,
-    /// Services that it cannot do without.
+    /// Services that the instance depends on.
     pub needs: Vec<String>,
-    /// Whether one instance serves, or all.
+    /// Whether one instance is active, or all healthy ones.
     pub mode: ServiceMode,
-    /// How its health is checked.
+    /// The health checks.
     pub checks: CheckFlags,
-    /// How the rhythm of its reports is judged.
+    /// Failure detector settings for the instance's reports.
     pub phi: PhiFlags,
-    /// What it has reported to an earlier agent, if that still counts.
+    /// A still valid report that was made to an earlier agent.
     pub reported: Option<Report>,
-    /// Run by `sh -c` before it becomes the active one.
+    /// Hook run by `sh -c` before the instance becomes active.
     pub on_promote: Option<String>,
-    /// Run by `sh -c` when it is no more.
+    /// Hook run by `sh -c` after the instance stops being active.
     pub on_demote: Option<String>,
-    /// For how long the cluster keeps it without a sign of life.
+    /// The session TTL.
     pub ttl: Duration,
-    /// Between two signs of life.
+    /// The heartbeat interval.
     pub heartbeat: Duration,
-    /// Runs while it is the active one; may be empty.
+    /// The command to run while the instance is active; may be empty.
     pub command: Vec<String>,
 }
 
 impl Plan {
-    /// Says something about this instance on standard error.
+    /// Logs a message about this instance to stderr.
     pub fn say(&self, what: &str) {
         say::note(&format!("{}/{} {what}", self.service, self.instance));
     }
 }
 
-/// Why an agent's session ended.
+/// The reason an agent's session ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum End {
     Interrupted,
     Lost,
 }
 
-/// How a command's time as the active one ends.
+/// The way to stop the command on demotion.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Ending {
-    /// It is asked to, and has time for it while nobody else can be active.
+    /// Terminate gracefully, while no other instance can be active yet.
     InOrder,
-    /// It is killed: another may be active.
+    /// Kill immediately, because another instance may be active.
     AtOnce,
 }
 
-/// What comes from outside: check results (the failure's words), requests to step
-/// down (for whom), and the interruption.
+/// The agent's inputs: check results, handover requests (with their target) and the shutdown
+/// signal.
 struct Inbox {
     checks: mpsc::Receiver<Outcome<Passed>>,
-    /// Tells them whether the command runs.
+    /// Tells the checks whether the command is running.
     runs: watch::Sender<bool>,
-    /// That it reports itself no more (check kind `ttl`), for sure.
+    /// Notifications that the instance has stopped reporting (`ttl` checks).
     silences: mpsc::Receiver<String>,
     handovers: mpsc::Receiver<String>,
     interrupt: watch::Receiver<bool>,
 }
 
-/// Runs the agent until it is interrupted. A session that is lost is followed by
-/// another: the instance comes back as a passive one.
+/// Runs the agent until it is interrupted. If the session is lost, opens a new one and rejoins as a
+/// passive instance.
 pub async fn run(client: Client, plan: Plan) -> Outcome {
     run_until(client, plan, interruptions()?).await
 }
 
-/// The same until that is true, or nobody can say so any more.
+/// Like `run`, but stops when `interrupt` becomes true or its sender is dropped.
 pub async fn run_until(client: Client, plan: Plan, interrupt: watch::Receiver<bool>) -> Outcome {
     let reports = Reports::follow(&client, &plan.service, &plan.instance, &plan.phi);
     reports.take(plan.reported.clone());
-    // Without a command, somebody else answers at the ports.
+    // Without a command, another process serves the ports.
     let runs = watch::Sender::new(plan.command.is_empty());
     let mut inbox = Inbox {
         silences: reports.silences(plan.checks.ttl()),
@@ -141,7 +141,7 @@ pub async fn run_until(client: Client, plan: Plan, interrupt: watch::Receiver<bo
         let options = SessionOptions {
             ttl: plan.ttl,
             heartbeat: Some(plan.heartbeat),
-            // What is active stops at the deadline; a session is worth nothing then.
+            // No grace period: an active instance stops at the deadline anyway.
             grace: Duration::ZERO,
             ..SessionOptions::named(&format!("{}/{}", plan.service, plan.instance))
         };
@@ -156,7 +156,7 @@ pub async fn run_until(client: Client, plan: Plan, interrupt: watch::Receiver<bo
                 if let Some(why) = in_vain(&e) {
                     return Err(why);
                 }
-                // Once, not with every try.
+                // Log each distinct error once, not on every retry.
                 let why = e.to_string();
                 if why != said {
                     plan.say(&format!("has no session, and goes on trying: {why}"));
@@ -169,7 +169,7 @@ pub async fn run_until(client: Client, plan: Plan, interrupt: watch::Receiver<bo
         said.clear();
         let end = one_life(&client, &plan, &session, before, &mut inbox, &mut health).await;
         before = Some(session.id());
-        // It has stopped what it did: if anything is held still, the next may have it.
+        // The instance has stopped serving, so release anything it still holds.
         let closing = tokio::time::timeout(RELEASE_WITHIN, session.close());
         if end != Ok(End::Lost) {
             let _ = closing.await;
@@ -180,7 +180,7 @@ pub async fn run_until(client: Client, plan: Plan, interrupt: watch::Receiver<bo
     }
 }
 
-/// Says, once, that there is no answer.
+/// Logs once that the cluster does not respond. Never returns.
 async fn tell_of_silence(plan: &Plan, said: &mut String) -> Infallible {
     tokio::time::sleep(TELL_AFTER).await;
     let why = "the cluster does not answer; has it a quorum?";
@@ -191,7 +191,7 @@ async fn tell_of_silence(plan: &Plan, said: &mut String) -> Infallible {
     std::future::pending().await
 }
 
-/// What the agent does with one session.
+/// Registers and runs the instance for the lifetime of one session.
 async fn one_life(
     client: &Client,
     plan: &Plan,
@@ -226,7 +226,7 @@ fn interruptions() -> Outcome<watch::Receiver<bool>> {
     tokio::spawn(async move {
         signals.end().await;
         let _ = tx.send(true);
-        // Dropped, the sender would end who still waits.
+        // Keep the sender alive, because dropping it would wake all receivers.
         std::future::pending::<()>().await;
     });
     Ok(rx)
@@ -253,10 +253,10 @@ fn follow_handovers(client: Client, plan: &Plan) -> mpsc::Receiver<String> {
 
 type Contending<'a> = Pin<Box<dyn Future<Output = Result<Lock, Error>> + 'a>>;
 
-/// Something that is waited for, if there is anything.
+/// An optional future.
 type Awaited<'a> = Option<Pin<Box<dyn Future<Output = ()> + 'a>>>;
 
-/// One life of an instance: as long as its session.
+/// An instance's state during one session.
 struct Agent<'a> {
     client: &'a Client,
     plan: &'a Plan,
@@ -264,21 +264,21 @@ struct Agent<'a> {
     role: Role,
     begun: Instant,
     office: Option<Lock>,
-    /// The office's end that nobody here caused.
+    /// Resolves when leadership is revoked externally.
     deposed: Awaited<'a>,
-    /// The end of stepping aside for another.
+    /// Resolves when a handover to another instance is over.
     followed: Awaited<'a>,
     active: bool,
-    /// It could not be made active, and has not tried again.
+    /// Whether the instance failed to serve and has not retried yet.
     unfit: bool,
     child: Option<Held>,
-    /// Since when the command runs, or did last.
+    /// The time the command last started.
     ran: Instant,
-    /// Its ports have not answered yet.
+    /// Whether the command is starting and its ports have not responded yet.
     begins: bool,
-    /// Whether the checked ports are the command's own: they were not answered when the checks first passed.
+    /// Whether the checked ports are the command's own: they were down when checks first passed.
     own_ports: Option<bool>,
-    /// How often it has ended without a steady run.
+    /// Number of exits since the last stable run.
     ends: u32,
     record: watch::Sender<InstanceRecord>,
 }
@@ -317,7 +317,7 @@ impl<'a> Agent<'a> {
         self.begun.elapsed().as_millis() as u64
     }
 
-    /// Tells the cell, in the background: nothing here may wait for it.
+    /// Updates the record, which is published in the background so the agent never blocks.
     fn tell(&self, change: impl FnOnce(&mut InstanceRecord)) {
         self.record.send_modify(change);
     }
@@ -344,7 +344,7 @@ impl<'a> Agent<'a> {
                 Duty::Contend if contending.is_none() => {
                     let (session, name) = (self.session, office(&self.plan.service));
                     let options = LockOptions {
-                        // What etcd's clients see as the leader of an election.
+                        // etcd clients see this value as the election's leader.
                         value: self.plan.instance.clone().into(),
                         ..LockOptions::default()
                     };
@@ -380,7 +380,7 @@ impl<'a> Agent<'a> {
                 }
                 () = maybe(&mut self.deposed) => {
                     self.plan.say("has lost the office: it was taken from it");
-                    // Others may be active already.
+                    // Another instance may already be active.
                     self.demote(Ending::AtOnce).await;
                 }
                 () = maybe(&mut self.followed) => {
@@ -411,10 +411,10 @@ impl<'a> Agent<'a> {
             ends => format!("its command has ended {ends} times soon after its start ({code})"),
         };
         self.plan.say(&format!("is no longer active: {why}"));
-        // At once: after a pause it might have rested already, and would be taken for active without a
-        // command.
+        // Demote now. After a delay the backoff could be over, leaving the instance active without
+        // a command.
         self.demote(Ending::InOrder).await;
-        // Without an office to leave, it begins again sooner.
+        // In active/active mode there is no leadership to yield, so restart sooner.
         self.steps_aside(match self.plan.mode {
             ServiceMode::ActivePassive => ASIDE,
             ServiceMode::ActiveActive => AFTER_FAILURE,
@@ -423,7 +423,7 @@ impl<'a> Agent<'a> {
         self.tell(|record| (record.healthy, record.why) = (Some(false), short(&why)));
     }
 
-    /// It has the office.
+    /// Takes up leadership.
     fn enter(&mut self, lock: Lock) {
         let (client, sequencer) = (self.client, lock.sequencer().clone());
         self.deposed = Some(Box::pin(async move { client.lost(&sequencer).await }));
@@ -431,7 +431,7 @@ impl<'a> Agent<'a> {
         self.role.holds(true);
     }
 
-    /// A check ended.
+    /// Handles the result of a round of checks.
     fn checked(&mut self, result: Outcome<Passed>, health: &mut Health) {
         if let Ok(passed) = &result {
             self.own_ports.get_or_insert(*passed == Passed::Others);
@@ -455,7 +455,7 @@ impl<'a> Agent<'a> {
         let why = result.err().unwrap_or_default();
         match health.checked(why.is_empty()) {
             Some(healthy) => self.believes(healthy, &why),
-            // It fails as before, but for another reason.
+            // Still failing, but the reason may have changed.
             None if health.healthy() == Some(false) && !why.is_empty() => {
                 let why = short(&why);
                 self.record.send_if_modified(|record| {
@@ -489,11 +489,11 @@ impl<'a> Agent<'a> {
         });
     }
 
-    /// An operator wants another instance to be active.
+    /// Handles an operator's failover request.
     fn hand_over(&mut self, to: &str) {
         let may_follow = to == self.plan.instance || (to.is_empty() && self.office.is_none());
         if may_follow {
-            // What was wished before is over.
+            // This request supersedes any earlier handover.
             if self.followed.take().is_some() {
                 self.role.returns();
             }
@@ -543,17 +543,17 @@ impl<'a> Agent<'a> {
         });
     }
 
-    /// It cannot serve: others shall try.
+    /// Marks the instance as unable to serve, and steps aside.
     fn refuse(&mut self, why: &str) {
         self.plan.say(why);
         self.steps_aside(ASIDE);
-        // Nobody waits for one that cannot follow.
+        // Report it as unhealthy, so that no handover waits for it.
         self.unfit = true;
         self.followed = None;
         self.tell(|record| (record.healthy, record.why) = (Some(false), short(why)));
     }
 
-    /// Who could not serve tries again when it has rested.
+    /// Lets an instance that failed to serve retry once its backoff is over.
     fn recover(&mut self, health: &Health) {
         if self.unfit && self.now_ms() >= self.role.rests_until_ms() {
             self.unfit = false;
@@ -561,12 +561,12 @@ impl<'a> Agent<'a> {
         }
     }
 
-    /// Whether nothing but its checks speaks against it.
+    /// Returns whether the instance can serve, disregarding its checks.
     fn is_fit(&self) -> bool {
         !self.unfit && self.ends < ENDS_MAX
     }
 
-    /// What spoke against it may be over: then its checks count.
+    /// Publishes the checks' health again, unless the instance is still unfit or starting.
     fn recovers(&self, health: &Health) {
         if !self.is_fit() || self.begins {
             return;
@@ -584,7 +584,7 @@ impl<'a> Agent<'a> {
         self.role.steps_aside(self.now_ms() + time.as_millis() as u64);
     }
 
-    /// Ends what it does as the active one, and only then gives the office back.
+    /// Stops serving, and only then releases leadership.
     async fn demote(&mut self, how: Ending) {
         if let Some(mut child) = self.child.take() {
             match how {
@@ -611,8 +611,8 @@ impl<'a> Agent<'a> {
         }
     }
 
-    /// Runs the hook like a command that is held: guarded by a watchdog, and killed with
-    /// all that it started unless it succeeds.
+    /// Runs the promote hook under a watchdog, like a held command. Kills the hook and its
+    /// descendants unless it succeeds.
     async fn on_promote(&mut self, hook: &str, mut interrupt: watch::Receiver<bool>) -> Outcome {
         let holding = Holding { environment: self.environment(), says: String::new() };
         let args = ["-c".to_owned(), format!("exec </dev/null; {hook}")];
@@ -638,12 +638,12 @@ impl<'a> Agent<'a> {
         Err(why)
     }
 
-    /// A hook took too long.
+    /// Formats a hook's timeout error.
     fn late(&self, hook: &str) -> String {
         format!("{hook}: not done within {} s", HOOK_WITHIN.as_secs())
     }
 
-    /// Runs the other hook: nobody guards it, and nothing but its time cuts it short.
+    /// Runs the demote hook without a watchdog. Only its timeout interrupts it.
     async fn on_demote(&self, command: &str) -> Outcome {
         let environment = self.environment();
         let run = shell::run(command, &environment, Stdio::inherit(), LeftBehind::Stays);
@@ -654,7 +654,7 @@ impl<'a> Agent<'a> {
     }
 }
 
-/// The future's end; never, if there is none.
+/// Awaits the future, or waits forever if there is none.
 async fn maybe<F: Future + Unpin>(awaited: &mut Option<F>) -> F::Output {
     match awaited {
         Some(future) => future.await,
@@ -662,7 +662,7 @@ async fn maybe<F: Future + Unpin>(awaited: &mut Option<F>) -> F::Output {
     }
 }
 
-/// The command's end; never, if none runs. Meanwhile its watchdog is kept quiet.
+/// Waits for the command to exit while feeding its watchdog, or forever if there is none.
 async fn ended(child: &mut Option<Held>, session: &Session) -> String {
     let Some(held) = child else { return std::future::pending().await };
     loop {
@@ -676,7 +676,7 @@ async fn ended(child: &mut Option<Held>, session: &Session) -> String {
     }
 }
 
-/// Returns when another has followed, or cannot any more.
+/// Waits until a successor has taken over, or none can.
 async fn followed(client: &Client, plan: &Plan, to: &str) {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
@@ -687,7 +687,7 @@ async fn followed(client: &Client, plan: &Plan, to: &str) {
     }
 }
 
-/// What is wrong, as long as the record may tell it.
+/// Truncates a failure message to 200 bytes for the record.
 fn short(why: &str) -> String {
     let end = (0..=why.len().min(200)).rev().find(|at| why.is_char_boundary(*at));
     why[..end.unwrap_or(0)].to_owned()

@@ -1,5 +1,5 @@
-//! An instance's record in the cluster: made once for each of its agent's sessions, and
-//! written again whenever it changes.
+//! Publishes an instance's record. It is created once per agent session and rewritten on every
+//! change.
 
 use super::{AFTER_FAILURE, Plan};
 use crate::Outcome;
@@ -8,17 +8,17 @@ use synod_client::{Client, Error, InstanceRecord, Session};
 use tokio::sync::watch;
 use tonic::Code;
 
-/// How registering ended.
+/// The outcome of a registration.
 pub enum Registered {
-    /// It is an instance of its service.
+    /// The instance is registered.
     Yes,
-    /// The session ended meanwhile.
+    /// The session ended first.
     Lost,
 }
 
-/// Registers the session as the plan's instance. One of the same name whose session
-/// nobody renews any more (it was killed, or was this agent's own before) is waited for;
-/// one that lives is an error, and so are instances of another mode.
+/// Registers the session as the plan's instance. If the name is taken by a session that is no
+/// longer renewed (a killed agent's, or this agent's previous one), waits for it to expire. Fails
+/// if that session is alive, or if the service's instances use another mode.
 pub async fn register(
     client: &Client,
     plan: &Plan,
@@ -55,7 +55,7 @@ pub async fn register(
     }
 }
 
-/// Says it, but not again and again.
+/// Logs a message unless it repeats the previous one.
 fn tell(plan: &Plan, said: &mut String, what: String) {
     if what != *said {
         plan.say(&what);
@@ -63,7 +63,7 @@ fn tell(plan: &Plan, said: &mut String, what: String) {
     }
 }
 
-/// Why it is of no use to try again, if so.
+/// Returns a message if the error is permanent, so that retrying is pointless.
 pub fn in_vain(e: &Error) -> Option<String> {
     let Error::Refused(status) = e else { return None };
     match status.code() {
@@ -73,17 +73,17 @@ pub fn in_vain(e: &Error) -> Option<String> {
     }
 }
 
-/// The session that is this instance already, as it was seen so far.
+/// Observations of another session that has registered the same instance name.
 #[derive(Default)]
 struct Namesake {
-    /// The session, and until when it lives.
+    /// The session's ID and expiry time.
     seen: Option<(i64, u64)>,
     renewals: u32,
 }
 
 impl Namesake {
-    /// Whether it is known to live, with what is seen of it now. One renewal may have been
-    /// under way when its agent was killed.
+    /// Records an observation, and returns whether the session is provably alive. That takes two
+    /// renewals, because one may have been in flight when its agent was killed.
     fn lives(&mut self, now: Option<(i64, u64)>) -> bool {
         match (self.seen, now) {
             (_, None) => return false,
@@ -97,14 +97,13 @@ impl Namesake {
     }
 }
 
-/// The session that is this instance, and until when it lives; `None`: nothing is known.
+/// Returns the ID and expiry time of the session that has this instance name, if known.
 async fn other(client: &Client, plan: &Plan) -> Option<(i64, u64)> {
     let all = client.instances(Some(&plan.service)).await.ok()?;
     all.iter().find(|i| i.instance == plan.instance).map(|i| (i.session, i.ends_ms))
 }
 
-/// Writes the record whenever it changes, until the session is over or nobody changes
-/// it any more.
+/// Writes the record on every change, until the session ends or the sender is dropped.
 pub async fn publish(
     client: Client,
     (service, instance): (String, String),
@@ -117,7 +116,7 @@ pub async fn publish(
             match client.register(&service, &instance, session, &value).await {
                 Ok(()) => break,
                 Err(Error::SessionOver) => return,
-                // Whatever it is: what the cluster knows of it is wrong meanwhile.
+                // Retry on any error, because the cluster's record is stale until this succeeds.
                 Err(_) => tokio::time::sleep(AFTER_FAILURE).await,
             }
             if record.has_changed().is_err() {
