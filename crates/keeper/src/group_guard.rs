@@ -1,7 +1,8 @@
-//! Has the kernel kill a process group when this process dies.
+//! Makes the kernel kill a process group when this process dies.
 //!
-//! The parent-death signal reaches one child only, and a helper process can be killed too. But when one
-//! end of a pipe closes, Linux signals the owner of the other end, and that owner can be a whole group.
+//! The parent-death signal reaches only one child, and a helper process could be killed too. But
+//! when one end of a pipe closes, Linux signals the owner of the other end, and that owner can be a
+//! whole group.
 
 use rustix::process::Pid;
 use std::io::{self, PipeReader, PipeWriter};
@@ -10,9 +11,9 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 /// From `asm-generic/fcntl.h`; the `libc` crate does not have it for every target.
 const F_SETSIG: libc::c_int = 10;
 
-/// Kills a process group when it is dropped, or when this process dies, even by `SIGKILL`.
+/// A guard that kills a process group on drop, or when this process dies, even by `SIGKILL`.
 ///
-/// The kernel refers to the group itself, not to its number, so no later group is hit.
+/// The kernel tracks the group itself, not its ID, so a later group that reuses the ID is safe.
 #[must_use = "dropping the guard kills the group"]
 pub struct GroupGuard {
     _pipe: (PipeReader, PipeWriter),

@@ -1,11 +1,11 @@
-//! Starts, signals and reaps a program with all that it has started: a task of a job, a command that
-//! runs under a lock, a check, a hook, a mapper.
+//! Starts, signals and reaps a program and its descendants: a job's task, a command run under a
+//! lock, a health check, a hook or a mapper.
 //!
 //! **Invariants**
-//! - A program gets signals by its number only until it is reaped, so no other process gets them.
-//! - A program that is dropped while it runs is killed.
+//! - A program is signaled by PID only until it is reaped, so a reused PID is never signaled.
+//! - A running program is killed when it is dropped.
 //!
-//! **Must not know**: why a program may run, and until when.
+//! **Must not know**: why a program is allowed to run, or until when.
 
 mod group_guard;
 pub mod processes;

@@ -1,5 +1,5 @@
-//! The machine's processes: those that one has started, and the end of them all. And this
-//! process's own children, apart from those that it only got because their parents ended.
+//! Finds and kills process trees through `/proc`, and distinguishes the children this process
+//! spawned from the orphans it adopted.
 
 use rustix::io::Errno;
 use rustix::process::{
@@ -14,14 +14,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// The pause between two scans while processes are being stopped.
+/// Delay between scans while processes are being stopped.
 const LOOK_EVERY: Duration = Duration::from_millis(1);
-/// Orphans often end together: they are looked for once.
+/// Delay before reaping, so that one scan handles orphans that exit together.
 const TOGETHER: Duration = Duration::from_millis(100);
 /// `PF_EXITING` in the flags of `/proc/PID/stat`.
 const EXITING: u64 = 0x4;
 
-/// A process as the system tells of it.
+/// A process's entry in `/proc`.
 #[derive(Clone, Copy)]
 pub(crate) struct Process {
     pid: Pid,
@@ -29,12 +29,12 @@ pub(crate) struct Process {
     parent: i32,
     group: i32,
     flags: u64,
-    /// When it began: its number may be another's later.
+    /// The start time, which disambiguates reused PIDs.
     began: u64,
 }
 
 impl Process {
-    /// What the system tells of it now.
+    /// Reads a process's current state.
     pub fn of(pid: Pid) -> Option<Process> {
         Process::read(pid, Path::new(&format!("/proc/{}/stat", pid.as_raw_pid())))
     }
@@ -43,14 +43,15 @@ impl Process {
     fn read(pid: Pid, file: &Path) -> Option<Process> {
         let stat = std::fs::read(file).ok()?;
         let stat = String::from_utf8_lossy(&stat);
-        // PID (NAME) STATE PARENT GROUP ...: a name may have blanks and parentheses.
+        // The format is `PID (NAME) STATE PARENT GROUP ...`. NAME may contain spaces and
+        // parentheses.
         let mut words = stat.rsplit_once(')')?.1.split_whitespace();
         Some(Process {
             pid,
             state: words.next()?.chars().next()?,
             parent: words.next()?.parse().ok()?,
             group: words.next()?.parse().ok()?,
-            // The 9th and the 22nd of all.
+            // Fields 9 and 22.
             flags: words.nth(3)?.parse().ok()?,
             began: words.nth(12)?.parse().ok()?,
         })
@@ -62,19 +63,19 @@ impl Process {
         entries.filter_map(|e| e.file_name().to_str().and_then(pid).and_then(Process::of)).collect()
     }
 
-    /// Whether both are the same process.
+    /// Returns whether both entries describe the same process.
     pub fn is(&self, other: &Process) -> bool {
         self.pid == other.pid && self.began == other.began
     }
 
-    /// Identifies the process even after its number is reused.
+    /// Returns an identity that survives PID reuse.
     fn id(&self) -> (i32, u64) {
         (self.pid.as_raw_pid(), self.began)
     }
 
-    /// Whether no thread can fork any more, given that the process was sent `STOP`.
+    /// Returns whether no thread can fork any more, given that the process was sent `STOP`.
     ///
-    /// A thread in uninterruptible sleep (`D`) counts: it stops before it runs its program again, and
+    /// A thread in uninterruptible sleep (`D`) counts: it stops before it returns to user code, and
     /// it may never wake, like the parent of a `vfork` whose child is stopped.
     fn stands_still(&self) -> bool {
         let threads = std::fs::read_dir(format!("/proc/{}/task", self.pid.as_raw_pid()));
@@ -87,15 +88,15 @@ impl Process {
     }
 }
 
-/// Those processes that are meant, by their line: each itself, its parent, and so on. A
-/// parent comes before its children.
+/// Returns the processes whose ancestry (the process, its parent, and so on) matches `by_line`.
+/// Parents come before their children.
 fn meant(by_line: impl Fn(&[&Process]) -> bool) -> Vec<Process> {
     let all = Process::all();
     let by_pid: BTreeMap<i32, &Process> = all.iter().map(|p| (p.pid.as_raw_pid(), p)).collect();
     let mut found = Vec::new();
     for process in &all {
         let line = std::iter::successors(Some(process), |p| by_pid.get(&p.parent).copied());
-        // They were not all read at the same moment: a line might have no end.
+        // The scan is not atomic, so the ancestry might contain a cycle.
         let line: Vec<&Process> = line.take(all.len()).collect();
         if by_line(&line) {
             found.push((line.len(), *process));
@@ -105,23 +106,23 @@ fn meant(by_line: impl Fn(&[&Process]) -> bool) -> Vec<Process> {
     found.into_iter().map(|(_, process)| process).collect()
 }
 
-/// All that a process started, and they in turn, as far as their parents live.
+/// Returns a process's descendants, except those that were reparented.
 pub(crate) fn below(process: Pid) -> Vec<Process> {
     meant(|line| line[1..].iter().any(|p| p.pid == process))
 }
 
-/// Signals a process's group; an error means that it has ended.
+/// Signals a process group. An error means that the group is gone.
 fn signal_group(group: Pid, signal: Signal) {
     let _ = kill_process_group(group, signal);
 }
 
-/// A process with its group, if it has one of its own, and all that they started.
+/// Returns a process, the group it leads (if any), and all their descendants.
 fn all_of(process: Pid) -> Vec<Process> {
     let group = process.as_raw_pid();
     meant(|line| line.iter().any(|p| p.pid == process || p.group == group))
 }
 
-/// Lets a process go on, and all that it started.
+/// Resumes a process and its descendants.
 pub(crate) fn wake_all(process: Pid) {
     signal_group(process, Signal::CONT);
     for process in all_of(process) {
@@ -129,15 +130,14 @@ pub(crate) fn wake_all(process: Pid) {
     }
 }
 
-/// Asks a process to end, and what it started in its group; what is stopped would not hear
-/// of it. Returns what they started in other groups: their parents may end of it and they
-/// not, and then they could not be found any more.
+/// Sends `signal` to a process and its group, then `CONT` so that stopped processes see it. Returns
+/// the descendants in other groups, which become untraceable if their parents exit first.
 pub(crate) fn ask(process: Pid, signal: Signal) -> Vec<Process> {
     let group = Process::of(process).map_or(0, |p| p.group);
     let all = all_of(process).into_iter();
     let (own, others): (Vec<Process>, Vec<Process>) = all.partition(|p| p.group == group);
     for signal in [signal, Signal::CONT] {
-        // At once, if it has a group of its own.
+        // If the process leads a group, signal the whole group at once.
         if kill_process_group(process, signal).is_err() {
             ask_each(&own, signal);
         }
@@ -151,8 +151,8 @@ fn ask_each(all: &[Process], signal: Signal) {
     }
 }
 
-/// Those that have not ended, as they are now. Who has lost its parent since is asked to end:
-/// a parent that lives may do that itself, and nobody is to have it twice.
+/// Signals the newly orphaned processes in `all`, and returns the current state of all that are
+/// alive. Others are skipped, because a live parent may forward the signal itself.
 pub(crate) fn ask_orphans(all: &[Process], signal: Signal) -> Vec<Process> {
     let mut living = Vec::new();
     for process in all {
@@ -167,10 +167,10 @@ pub(crate) fn ask_orphans(all: &[Process], signal: Signal) -> Vec<Process> {
     living
 }
 
-/// Ends a process with its group, if it has one of its own, and with what they started in
-/// other groups (as a shell does that has a terminal).
+/// Kills a process, the group it leads (if any), and their descendants in other groups, such as
+/// those that an interactive shell creates.
 pub fn end_all(process: Pid) {
-    // At once, before anything is looked for.
+    // Stop them immediately, before scanning.
     signal_group(process, Signal::STOP);
     let _ = kill_process(process, Signal::STOP);
     let group = process.as_raw_pid();
@@ -179,9 +179,9 @@ pub fn end_all(process: Pid) {
     let _ = kill_process(process, Signal::KILL);
 }
 
-/// Ends what is left of a group, and of `others`, with all that they started.
+/// Kills the remaining members of a group, `others`, and all their descendants.
 pub(crate) fn end_rest(group: Pid, others: &[Process]) {
-    // At once, before anything is looked for: mostly there is nothing.
+    // Stop the group before scanning. Usually it is already empty.
     if kill_process_group(group, Signal::STOP).is_err() && others.is_empty() {
         return;
     }
@@ -190,16 +190,16 @@ pub(crate) fn end_rest(group: Pid, others: &[Process]) {
     signal_group(group, Signal::KILL);
 }
 
-/// What this process started, or got from what it started: in its own group, or
-/// in `any_group`. But not `others`, and nothing that is below one of them.
+/// Returns whether a process descends from this one and, unless `any_group` is set, is in its
+/// group. Excludes `others` and their descendants.
 fn is_own(line: &[&Process], others: &[Process], any_group: bool) -> bool {
     (any_group || line[0].group == getpgrp().as_raw_pid())
         && line[1..].iter().any(|p| p.pid == getpid())
         && !line.iter().any(|p| others.iter().any(|other| other.is(p)))
 }
 
-/// Those of them that are in other groups than this process. Those that are its children
-/// have lost their parents.
+/// Returns this process's descendants in other groups, excluding `others`. Direct children are
+/// marked as orphans.
 pub(crate) fn own_elsewhere(others: &[Process]) -> Vec<Process> {
     let mut all = meant(|line| is_own(line, others, true) && !is_own(line, others, false));
     let orphans = all.iter_mut().filter(|p| p.parent == getpid().as_raw_pid());
@@ -207,7 +207,7 @@ pub(crate) fn own_elsewhere(others: &[Process]) -> Vec<Process> {
     all
 }
 
-/// Ends them: those in its own group, or in `any_group`.
+/// Kills the processes that match `is_own`.
 pub(crate) fn end_own(others: &[Process], any_group: bool) {
     end(|line| is_own(line, others, any_group));
 }
@@ -218,10 +218,10 @@ pub(crate) fn end_descendants(spared: Pid, adopted: bool) {
     end(|line| line[0].pid != spared && line[1..].iter().copied().any(is_root));
 }
 
-/// Kills all that are meant: stops them, scans again, and repeats until a scan finds nothing new.
+/// Kills all matching processes. Stops them and rescans until a scan finds nothing new.
 ///
-/// A child that is born between a scan and its parent's death could not be found any more. So nothing
-/// is killed while anything can fork, however long that takes on a starved machine.
+/// A child forked between a scan and its parent's death would be untraceable. So nothing is killed
+/// while anything can fork, however long that takes on a starved machine.
 fn end(by_line: impl Fn(&[&Process]) -> bool) {
     let mut seen: BTreeSet<(i32, u64)> = BTreeSet::new();
     let mut killed: BTreeSet<(i32, u64)> = BTreeSet::new();
@@ -246,9 +246,9 @@ fn end(by_line: impl Fn(&[&Process]) -> bool) {
         seen.extend(found.iter().map(Process::id));
         groups.extend(found.iter().filter(|p| p.group == p.pid.as_raw_pid()).map(|p| p.group));
         let stand_still = found.iter().all(Process::stands_still);
-        // Only a scan that began when all stood still has seen all that they started.
+        // A scan is complete only if all processes were stopped before it began.
         if stood_still && stand_still && seen.len() == known {
-            // Children first: the system wakes a stopped group whose last parent ends.
+            // Children first, because the kernel resumes a stopped group when it is orphaned.
             for process in found.iter().rev() {
                 let _ = kill_process(process.pid, Signal::KILL);
                 killed.insert(process.id());
@@ -261,7 +261,7 @@ fn end(by_line: impl Fn(&[&Process]) -> bool) {
     }
 }
 
-/// The children that this process has started, and has not reaped.
+/// The children that this process has spawned and not yet reaped.
 static STARTED: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
 
 fn lock_started() -> MutexGuard<'static, Vec<Pid>> {
@@ -272,24 +272,23 @@ pub(crate) fn started() -> Vec<Pid> {
     lock_started().clone()
 }
 
-/// Starts a child for [`reap`].
+/// Spawns a child and registers it for [`reap`].
 pub(crate) fn spawn(command: &mut Command) -> io::Result<Child> {
-    // Meanwhile no child is taken for an orphan.
+    // Hold the lock, so that the new child is not mistaken for an orphan.
     let mut started = lock_started();
     let child = command.spawn()?;
     started.push(Pid::from_child(&child));
     Ok(child)
 }
 
-/// How a child has ended, if it has.
+/// Reaps a child and returns its status, if it has exited.
 pub(crate) fn reap(child: Pid) -> io::Result<Option<ExitStatus>> {
     let Some((_, status)) = waitpid(Some(child), WaitOptions::NOHANG)? else { return Ok(None) };
     lock_started().retain(|pid| *pid != child);
     Ok(Some(ExitStatus::from_raw(status.as_raw())))
 }
 
-/// Lets go the children that have ended and that nobody waits for: they are this process's
-/// because their own parents had ended.
+/// Reaps the adopted orphans that have exited.
 pub fn let_orphans_go() {
     let started = lock_started();
     let parent = getpid().as_raw_pid();
@@ -301,8 +300,8 @@ pub fn let_orphans_go() {
     }
 }
 
-/// The first process of a container gets all its orphans, and there is nobody else to let
-/// them go. Returns at once if this is another.
+/// Reaps orphans if this process is PID 1, which in a container adopts them all. Otherwise returns
+/// immediately.
 pub async fn look_after_orphans() {
     if getpid().as_raw_pid() == 1 {
         reap_orphans().await;

@@ -1,4 +1,4 @@
-//! One program, from its start to the end of all that it has started.
+//! The lifecycle of one program and its descendants.
 
 use crate::processes::{self, Process};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, getpid, kill_process, waitid};
@@ -10,62 +10,62 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// How long a program may take to end when it is asked to, before it is killed.
+/// Grace period between a termination request and `SIGKILL`.
 pub const END_WITHIN: Duration = Duration::from_secs(5);
-/// Between two looks whether what it started has ended.
+/// Polling interval for descendants to exit.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
-/// A shell's exit code for a program that is not there.
+/// The shell's exit code for a program that is not found.
 pub const NOT_THERE: i32 = 127;
-/// A shell's exit code for a program that cannot be run.
+/// The shell's exit code for a program that is not executable.
 pub const NOT_RUNNABLE: i32 = 126;
 
-/// The exit code for a program that could not be started.
+/// Returns the exit code for a program that failed to start.
 pub fn exit_code_of(e: &io::Error) -> i32 {
     if e.kind() == io::ErrorKind::NotFound { NOT_THERE } else { NOT_RUNNABLE }
 }
 
-/// How the processes that a program has started are found.
+/// The strategy for tracking a program's descendants.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reach {
-    /// It has a process group of its own. What leaves the group is found by its parents.
+    /// The program has its own process group. Descendants that leave it are found by ancestry.
     Group,
-    /// The same, and this process runs no other program, so all orphans below it are this one's.
+    /// Like `Group`, but this process runs no other program, so all adopted orphans are included.
     All,
-    /// It stays in this process's group, which a terminal needs. The orphans in that group are its own,
-    /// and the others too once it was asked to end.
+    /// The program stays in this process's group, as a terminal requires. Orphans in that group are
+    /// included, and so are those in other groups once termination was requested.
     Terminal,
 }
 
-/// A program that was started. Threads may share it.
+/// A started program. It can be shared between threads.
 pub struct Program {
-    /// Its standard input, if that is a pipe.
+    /// The program's stdin, if piped.
     pub stdin: Option<ChildStdin>,
-    /// Its standard output, if that is a pipe.
+    /// The program's stdout, if piped.
     pub stdout: Option<ChildStdout>,
-    /// Its standard error, if that is a pipe.
+    /// The program's stderr, if piped.
     pub stderr: Option<ChildStderr>,
     pid: Pid,
     reach: Reach,
-    /// What was below this process before the program: a shell that becomes this process (`exec`) leaves
-    /// it what it had started.
+    /// Descendants of this process that predate the program, inherited from a shell that called
+    /// `exec`.
     others: Vec<Process>,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// How it ended, once it is reaped.
+    /// The exit status, once reaped.
     status: Option<ExitStatus>,
-    /// By what it was asked to end.
+    /// The signal that requested termination.
     asked: Option<Signal>,
-    /// What it had started in other groups then.
+    /// Descendants that were in other groups at that time.
     elsewhere: Vec<Process>,
-    /// When its time to end is over.
+    /// The end of the grace period.
     kill_at: Option<Instant>,
 }
 
 impl Program {
-    /// Starts it.
+    /// Starts the program.
     pub fn start(command: &mut Command, reach: Reach) -> io::Result<Program> {
         if reach != Reach::Group {
             rustix::process::set_child_subreaper(Some(getpid()))?;
@@ -87,32 +87,32 @@ impl Program {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Its state if it is not reaped, which it will not be while that is held.
+    /// Locks the state if the program is not reaped. It cannot be reaped while the guard is held.
     fn unreaped(&self) -> Option<MutexGuard<'_, State>> {
         Some(self.state()).filter(|state| state.status.is_none())
     }
 
-    /// Its process, unless that is reaped.
+    /// Returns the PID, unless the process has been reaped.
     pub fn pid(&self) -> Option<Pid> {
         self.unreaped().map(|_| self.pid)
     }
 
-    /// Signals its first process alone.
+    /// Signals only the main process.
     pub fn signal(&self, signal: Signal) {
         if let Some(_unreaped) = self.unreaped() {
             let _ = kill_process(self.pid, signal);
         }
     }
 
-    /// Lets it go on if it is stopped, with all that it started.
+    /// Resumes the program and its descendants if they are stopped.
     pub fn wake(&self) {
         if let Some(_unreaped) = self.unreaped() {
             processes::wake_all(self.pid);
         }
     }
 
-    /// Asks it to end with its group. What is in other groups is asked by [`Program::rest_ends`]: a
-    /// program that passes signals on does that before.
+    /// Sends a termination signal to the program and its group. [`Program::rest_ends`] signals
+    /// other groups later, so a program that forwards signals can do so first.
     pub fn ask(&self, signal: Signal) {
         let Some(mut state) = self.unreaped() else { return };
         state.asked = Some(signal);
@@ -121,8 +121,8 @@ impl Program {
         state.elsewhere.append(&mut new);
     }
 
-    /// The same, but only once: many programs take a second signal for "at once". After [`END_WITHIN`]
-    /// the next call of [`Program::ended`] kills it.
+    /// Like `ask`, but only once, since many programs treat a second signal as a forced exit. After
+    /// [`END_WITHIN`], the next call to [`Program::ended`] kills the program.
     pub fn leave(&self, signal: Signal) {
         if self.state().kill_at.is_none() {
             self.state().kill_at = Some(Instant::now() + END_WITHIN);
@@ -130,7 +130,7 @@ impl Program {
         }
     }
 
-    /// Kills it with all that it started.
+    /// Kills the program and its descendants.
     pub fn kill(&self) {
         if let Some(_unreaped) = self.unreaped() {
             processes::end_all(self.pid);
@@ -138,14 +138,14 @@ impl Program {
         self.end_rest();
     }
 
-    /// Kills all that it started, and lets its first process run on.
+    /// Kills the descendants but leaves the main process running.
     pub fn kill_descendants(&self) {
         if let Some(_unreaped) = self.unreaped() {
             processes::end_descendants(self.pid, self.reach == Reach::All);
         }
     }
 
-    /// Kills what it has left behind.
+    /// Kills any processes that the program left behind.
     pub fn end_rest(&self) {
         let state = self.state();
         if self.reach != Reach::Group {
@@ -155,13 +155,13 @@ impl Program {
         processes::end_rest(self.pid, &state.elsewhere);
     }
 
-    /// What is below this process and not the program's.
+    /// Returns this process's descendants that do not belong to the program.
     fn not_its_own(&self) -> Vec<Process> {
         let started = processes::started().into_iter().filter(|pid| *pid != self.pid);
         started.filter_map(Process::of).chain(self.others.iter().copied()).collect()
     }
 
-    /// Reaps it if it has ended.
+    /// Reaps the main process if it has exited.
     fn reap(&self) -> io::Result<Option<ExitStatus>> {
         let mut state = self.state();
         if state.status.is_none() {
@@ -170,7 +170,7 @@ impl Program {
         Ok(state.status)
     }
 
-    /// Blocks until its first process has ended. What that has started runs on.
+    /// Blocks until the main process exits. Its descendants keep running.
     pub fn wait(&self) -> io::Result<ExitStatus> {
         loop {
             if let Some(status) = self.reap()? {
@@ -180,7 +180,7 @@ impl Program {
         }
     }
 
-    /// The same without blocking.
+    /// Waits asynchronously until the main process exits.
     pub async fn ended(&self) -> io::Result<ExitStatus> {
         let mut children = signal(SignalKind::child())?;
         let mut kill_at = self.state().kill_at;
@@ -199,8 +199,9 @@ impl Program {
         }
     }
 
-    /// If it was asked to end, and has: asks what it had started in other groups, and waits for that for
-    /// [`END_WITHIN`] at most. `typed`: the terminal has asked it, and not those.
+    /// After a requested termination, signals the descendants in other groups and waits up to
+    /// [`END_WITHIN`] for them. `typed` is a signal that the terminal sent only to the program's
+    /// group.
     pub async fn rest_ends(&self, typed: Option<Signal>) {
         let (signal, mut rest) = {
             let mut state = self.state();
@@ -219,7 +220,7 @@ impl Program {
     }
 }
 
-/// Blocks until a child has ended, or a signal comes. It is not reaped, so its number stays its own.
+/// Blocks until a child exits or a signal arrives. Does not reap, so the PID stays reserved.
 fn until_ended(pid: Pid) {
     let _ = waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT);
 }
@@ -228,7 +229,7 @@ impl Drop for Program {
     fn drop(&mut self) {
         let Some(pid) = self.pid() else { return };
         self.kill();
-        // One that waits for a disk does not end at once, and must hold nobody up.
+        // Reap on another thread, because a process blocked on disk I/O may not exit at once.
         let _ = std::thread::Builder::new().spawn(move || {
             while let Ok(None) = processes::reap(pid) {
                 until_ended(pid);
