@@ -1,30 +1,30 @@
-//! What people type because other tools taught them. It works where it can mean only one thing, and
-//! else the refusal names the right words.
+//! Handles command-line habits from other tools. Unambiguous ones are accepted; for the rest, the
+//! error suggests the right command.
 
 use clap::Command;
 use clap::error::{ContextKind, ContextValue};
 use std::ffi::OsString;
 
-/// The words of a row mean the same.
+/// Groups of interchangeable subcommand names.
 const SYNONYMS: [&[&str]; 4] =
     [&["list", "ls"], &["del", "delete", "remove", "rm"], &["put", "set"], &["get", "cat"]];
 
-/// Gives a command, and all below it, the other words of its row.
+/// Recursively adds synonyms as aliases to a command and its subcommands.
 pub fn add_synonyms(command: Command) -> Command {
     let name = command.get_name().to_owned();
     let row = SYNONYMS.into_iter().find(|row| row.contains(&name.as_str())).unwrap_or_default();
     command.aliases(row.iter().copied().filter(|word| *word != name)).mut_subcommands(add_synonyms)
 }
 
-/// The command line as the commands take it.
+/// Normalizes the command line before parsing.
 pub fn usual(words: Vec<OsString>, all: fn() -> Command) -> Vec<OsString> {
     program_named(flags_behind(words, all), all)
 }
 
-/// Commands that take a job's file, or a program behind `--command`.
+/// Commands that take either a job file or a program after `--command`.
 const WITH_PROGRAM: [&[&str]; 3] = [&["job", "run"], &["job", "plan"], &["deploy"]];
 
-/// Takes `--` for `--command`, unless what follows it is the file.
+/// Treats `--` as `--command`, unless a job file follows it.
 fn program_named(mut words: Vec<OsString>, all: fn() -> Command) -> Vec<OsString> {
     let is_it = |names: &&[&str]| words.iter().skip(1).take(names.len()).eq(names.iter());
     if WITH_PROGRAM.iter().any(is_it)
@@ -37,13 +37,13 @@ fn program_named(mut words: Vec<OsString>, all: fn() -> Command) -> Vec<OsString
     words
 }
 
-/// Moves flags that stand before the command behind it, as in `synod --endpoints HOST get KEY`.
+/// Moves leading flags after the subcommand, as in `synod --endpoints HOST get KEY`.
 fn flags_behind(mut words: Vec<OsString>, all: fn() -> Command) -> Vec<OsString> {
     let is_flag = |word: &&str| {
         word.starts_with('-') && !["-h", "--help", "-V", "--version", "--"].contains(word)
     };
     let mut begins = 1;
-    // All flags that commands have in common take a value.
+    // All shared flags take a value.
     while let Some(flag) = words.get(begins).and_then(|word| word.to_str()).filter(is_flag) {
         begins +=
             if flag.contains('=') || flag.len() > 2 && !flag.starts_with("--") { 1 } else { 2 };
@@ -56,12 +56,12 @@ fn flags_behind(mut words: Vec<OsString>, all: fn() -> Command) -> Vec<OsString>
     while let Some(inner) = words.get(ends).and_then(|word| command.find_subcommand(word)) {
         (command, ends) = (inner, ends + 1);
     }
-    // Also behind a word that is no command, so that the refusal is about that.
+    // Also move them past an unknown subcommand, so that the error names it.
     words[1..ends.max(begins + 1)].rotate_left(begins - 1);
     words
 }
 
-/// Words that are no command or flag here, and what to write instead.
+/// Unsupported commands and flags, each with a tip on what to use instead.
 const TIPS: [(&[&str], &str); 11] = [
     (&["kv"], "keys need no word before the command: `synod get`, `put`, `del` and `list`"),
     (&["ps", "jobs", "pods"], "`synod job list` shows what runs"),
@@ -94,7 +94,7 @@ const TIPS: [(&[&str], &str); 11] = [
     (&["-w", "--write-out"], "write `--output json`; its fields differ from etcdctl's"),
 ];
 
-/// Puts such a tip in the place of guesses by spelling.
+/// Replaces clap's spelling suggestions with a tip, if one applies.
 pub fn with_tip(mut refusal: clap::Error) -> clap::Error {
     let unknown = [ContextKind::InvalidSubcommand, ContextKind::InvalidArg];
     let word = unknown.into_iter().find_map(|kind| refusal.get(kind)).map(ToString::to_string);

@@ -1,19 +1,19 @@
-//! The binary: its commands, its allocator, and how it starts. What a command does stands in the
-//! crates `server`, `cli`, `agent` and `bench`.
+//! The binary's entry point: command definitions, allocator and startup. The commands are
+//! implemented in the `server`, `cli`, `agent` and `bench` crates.
 
 mod habits;
 
-/// The system's allocator spends a tenth of a loaded node's time; see
+/// The system allocator costs a tenth of a loaded node's time; see
 /// `docs/decisions/0002-dependencies.md`.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// How long freed memory is kept for the next use before it goes back to the
-/// system, ms. A buffer of writes fills in seconds, is flushed and freed: handed
-/// back at once, clearing it anew cost a seventh of a loaded node's time.
+/// Milliseconds for which freed memory is kept for reuse before it is returned to the OS. Write
+/// buffers fill, flush and are freed within seconds. If they are returned immediately, zeroing the
+/// pages again costs a seventh of a loaded node's time.
 const KEEP_FREED_MS: std::ffi::c_long = 15_000;
 
-/// `mi_option_purge_delay` of mimalloc's `mi_option_t`, which the bindings leave out.
+/// `mi_option_purge_delay` in mimalloc's `mi_option_t`, which the bindings omit.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 
 #[allow(unsafe_code)]
@@ -24,12 +24,12 @@ fn keep_freed_memory() {
     }
 }
 
-/// Memory comes in pages of 4 KiB. The allocator asks for huge ones, and clearing
-/// 2 MiB at the first touch held a virtual machine's core thread up for
-/// milliseconds: without them puts cost 8 % less CPU and their p99 was a third less.
+/// Disables transparent huge pages, which the allocator requests. Zeroing 2 MiB on first touch
+/// stalls the core thread for milliseconds on a VM. With 4 KiB pages, puts use 8% less CPU and
+/// their p99 latency is a third lower.
 #[cfg(target_os = "linux")]
 fn take_small_pages() {
-    // A kernel that knows no huge pages refuses, and gives none.
+    // This fails harmlessly on a kernel without huge pages.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
@@ -116,16 +116,16 @@ enum Command {
     Server(Box<ServerArgs>),
 }
 
-/// Exit code of a command whose reader has gone: as if the system's signal had ended it.
+/// Exit code when stdout is closed, the same as after `SIGPIPE`.
 const NOBODY_READS: i32 = 141;
 
-/// `synod get … | head` ends quietly, as other commands do, when nobody reads
-/// on. A node goes on: its output may be a pipe to a logger that restarts. So does what
-/// holds something: a lock must not go with the reader of a line.
+/// Exits quietly when stdout is closed, as in `synod get … | head`. Nodes do not use this, because
+/// their output may be piped to a logger that restarts. Neither do holders, because a closed pipe
+/// must not release a lock.
 fn end_with_the_reader() {
     let tell = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        // The signal for it would also end a command whose connection breaks.
+        // Use a panic hook, because `SIGPIPE` would also fire on a broken connection.
         let words = panic.payload_as_str().unwrap_or_default();
         if words.starts_with("failed printing to stdout") {
             std::process::exit(NOBODY_READS);
@@ -134,8 +134,8 @@ fn end_with_the_reader() {
     }));
 }
 
-/// A variable of ours that is set to nothing is not set: scripts and unit files leave out
-/// what they do not decide that way.
+/// Unsets empty `SYNOD_*` variables, because scripts and unit files use an empty value to mean
+/// unset.
 #[allow(unsafe_code)]
 fn forget_empty_variables() {
     for (name, value) in std::env::vars_os() {
@@ -171,7 +171,7 @@ fn main() -> ExitCode {
         Command::Snapshot(_) | Command::Takeover(_) => keep_files_private(),
         Command::Client(command) if command.holds() => {}
         Command::Job(command) if command.keeps() => {}
-        // Its programs may end before they have read all of their input.
+        // Mappers and reducers may exit before they have read all their input.
         Command::Mapreduce(_) | Command::Hadoop { .. } => {}
         _ => end_with_the_reader(),
     }
@@ -213,12 +213,12 @@ fn main() -> ExitCode {
     }
 }
 
-/// Keys, values and passwords' hashes are for nobody else of this machine.
+/// Sets the umask so that other local users cannot read keys, values or password hashes.
 fn keep_files_private() {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
 }
 
-/// Variables of the environment that any command reads.
+/// Returns the environment variables that any command reads.
 fn variables() -> BTreeSet<String> {
     synod_server::variables_of(&Cli::command())
 }
