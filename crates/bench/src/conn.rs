@@ -1,4 +1,4 @@
-//! gRPC on a bare HTTP/2 connection: a load tool must cost less than what it
+//! A minimal gRPC client on raw HTTP/2. A load generator must be cheaper than the server it
 //! measures.
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 pub struct Conn {
     send: SendRequest<Bytes>,
     authority: Authority,
-    /// Reads and writes it.
+    /// The task that drives the connection.
     task: Arc<JoinHandle<Result<(), h2::Error>>>,
 }
 
@@ -41,7 +41,7 @@ impl Conn {
         Ok(Conn { send, authority, task: Arc::new(tokio::spawn(connection)) })
     }
 
-    /// Whether it broke.
+    /// Returns whether the connection has closed.
     pub fn is_closed(&self) -> bool {
         self.task.is_finished()
     }
@@ -54,7 +54,7 @@ impl Conn {
             .body(())
     }
 
-    /// One message out, one message in.
+    /// Makes a unary call.
     pub async fn unary<O: Message + Default>(
         &self,
         path: &str,
@@ -90,7 +90,7 @@ fn check(headers: &http::HeaderMap) -> Result<(), String> {
     Err(status.map_or_else(String::new, |s| format!("status {}: {}", s.code() as i32, s.message())))
 }
 
-/// A message as it stands on the wire.
+/// Encodes a message as a gRPC frame.
 pub fn frame<M: Message>(message: &M) -> Bytes {
     let length = message.encoded_len();
     let mut out = BytesMut::with_capacity(length + 5);

@@ -1,7 +1,6 @@
-//! The failure detector that adapts, on real heartbeats: an instance reports itself
-//! through the cluster while all is quiet, while the machine is busy, and while it is
-//! paused now and then. How often is it suspected, though it lives? And how soon would
-//! it have been, had it died?
+//! Benchmarks the adaptive failure detector on real heartbeats. An instance reports through the
+//! cluster on an idle machine, on a busy one, and with occasional pauses. The benchmark measures
+//! the false suspicion rate and the time to detect a real failure.
 
 use crate::{Nodes, Outcome};
 use clap::Args;
@@ -39,7 +38,7 @@ pub struct ReporterArgs {
 
 const INSTANCE: &str = "a";
 
-/// Reports until it is killed.
+/// Sends reports until the process is killed.
 pub async fn report(args: ReporterArgs) -> Outcome {
     let client = Client::connect(&args.endpoints).await.map_err(|e| e.to_string())?;
     let mut rounds = tokio::time::interval(Duration::from_millis(args.every.max(1)));
@@ -51,17 +50,17 @@ pub async fn report(args: ReporterArgs) -> Outcome {
     }
 }
 
-/// What is done to the machine, or to the process that reports.
+/// The stress applied to the machine or to the reporting process.
 #[derive(Clone, Copy, PartialEq)]
 enum Condition {
     Quiet,
     /// Twice as many busy threads as cores.
     Busy,
-    /// The process stands still for 50 to 500 ms, about every 2 s.
+    /// The process is paused for 50 to 500 ms about every 2 s.
     Paused,
 }
 
-/// What judges.
+/// A failure detector: phi accrual or a fixed timeout.
 enum Judge {
     Phi(PhiOptions),
     Fixed(u64),
@@ -82,7 +81,7 @@ fn judges(every: u64) -> Vec<(String, Judge)> {
     all
 }
 
-/// Suspicions of a living sender, and the mean time until a dead one is suspected.
+/// Returns the number of false suspicions and the mean detection time in milliseconds.
 fn judge(judge: &Judge, heard: &[u64]) -> (u64, f64) {
     let (mut wrong, mut sum, mut count) = (0, 0, 0u64);
     let mut phi = match judge {
@@ -91,7 +90,7 @@ fn judge(judge: &Judge, heard: &[u64]) -> (u64, f64) {
     };
     for (i, at) in heard.iter().enumerate() {
         let Some(phi) = &mut phi else { break };
-        // The first ones teach it the rhythm.
+        // The first heartbeats only train the detector.
         if i > 10 {
             wrong += u64::from(phi.is_suspect(*at));
         }
@@ -134,7 +133,7 @@ pub async fn run(args: DetectorArgs) -> Outcome {
     Ok(())
 }
 
-/// When the reports came, ms.
+/// Returns the reports' arrival times in milliseconds.
 async fn listen(args: &DetectorArgs, condition: Condition) -> Outcome<Vec<u64>> {
     let client = Client::connect(&args.cluster.endpoints).await.map_err(|e| e.to_string())?;
     let session = client.open_session(SessionOptions::named("bench")).await;
@@ -183,11 +182,11 @@ async fn pause(pid: Option<rustix::process::Pid>) {
     }
 }
 
-/// Threads that do nothing but take time, until dropped.
+/// Threads that spin until dropped.
 struct Busy(Arc<AtomicBool>, Vec<std::thread::JoinHandle<()>>);
 
 impl Busy {
-    /// So many for each core.
+    /// Starts `times` threads per core.
     fn start(times: usize) -> Busy {
         let stop = Arc::new(AtomicBool::new(false));
         let cores = std::thread::available_parallelism().map_or(1, usize::from);

@@ -1,5 +1,5 @@
-//! Steady writes through every endpoint; what is the longest time in which none
-//! succeeded? Somebody else kills the leader meanwhile.
+//! Writes steadily through every endpoint and measures the longest gap between successes. Killing
+//! the leader during the run is up to the caller.
 
 use super::conn::{Conn, frame};
 use super::loads::key;
@@ -37,7 +37,7 @@ struct Gap {
     ok: u64,
     failed: u64,
     longest_gap_ms: f64,
-    /// When the longest gap began, seconds after the start.
+    /// Start of the longest gap, in seconds since the run began.
     at_s: f64,
 }
 

@@ -1,8 +1,8 @@
-//! `synod bench`: load on any etcd endpoint, ours or another's.
+//! `synod bench`: a load generator for any etcd endpoint, Synod or not.
 //!
-//! A closed loop keeps every client busy; with `--rate` requests begin at fixed
-//! times, and a latency counts from the time at which its request should have
-//! begun (so a stall of the server is not hidden by the client's waiting).
+//! By default, clients run in a closed loop. With `--rate`, requests are scheduled at fixed times
+//! and latency counts from the scheduled time, so that coordinated omission does not hide a server
+//! stall.
 
 mod conn;
 mod detector;
@@ -169,36 +169,36 @@ pub enum Output {
     Json,
 }
 
-/// What a load came to. Latencies in milliseconds.
+/// The results of a benchmark. Latencies are in milliseconds.
 #[derive(Serialize, Debug)]
 pub struct Report {
-    /// Which load.
+    /// The workload's name.
     pub load: &'static str,
-    /// Clients.
+    /// Number of clients.
     pub clients: usize,
-    /// Requests answered.
+    /// Number of successful requests.
     pub ok: u64,
-    /// Requests that failed.
+    /// Number of failed requests.
     pub failed: u64,
-    /// Seconds counted.
+    /// Length of the measurement in seconds.
     pub seconds: f64,
-    /// Answers a second.
+    /// Successful requests per second.
     pub per_second: f64,
-    /// Half were faster.
+    /// Median latency.
     pub p50_ms: f64,
-    /// Nine in ten were faster.
+    /// 90th percentile latency.
     pub p90_ms: f64,
-    /// 99 in 100 were faster.
+    /// 99th percentile latency.
     pub p99_ms: f64,
-    /// 999 in 1,000 were faster.
+    /// 99.9th percentile latency.
     pub p999_ms: f64,
-    /// The slowest.
+    /// Maximum latency.
     pub max_ms: f64,
-    /// One of the errors.
+    /// A sample error message.
     pub error: Option<String>,
 }
 
-/// `synod bench`.
+/// Runs `synod bench`.
 pub fn run(args: BenchArgs) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -233,9 +233,9 @@ pub fn run(args: BenchArgs) -> Outcome {
     })
 }
 
-/// Latencies in microseconds.
+/// Creates a histogram for latencies in microseconds.
 pub(crate) fn histogram() -> Histogram<u64> {
-    // One microsecond to ten minutes, three digits: these bounds are valid.
+    // One microsecond to ten minutes with three significant digits is always valid.
     Histogram::new_with_bounds(1, 600_000_000, 3).expect("valid bounds")
 }
 
@@ -285,7 +285,7 @@ impl Report {
     }
 }
 
-/// A line on the terminal that tells how far a load is.
+/// Shows a workload's progress on the terminal. Never returns.
 pub(crate) async fn show_progress(what: &'static str, total: Duration, count: impl Fn() -> u64) {
     if !std::io::stderr().is_terminal() {
         return std::future::pending().await;

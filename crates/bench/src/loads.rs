@@ -1,4 +1,4 @@
-//! The request loads: each client asks, waits, and asks again.
+//! Request workloads, in which each client has one request in flight.
 
 use super::conn::{Conn, frame};
 use super::{Common, Report, histogram, show_progress};
@@ -13,14 +13,14 @@ use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::synod::v1;
 use synod_etcd_proto::v3lockpb;
 
-/// What a request does.
+/// The operation that each request performs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// Writes a key.
     Put,
     /// Reads a key.
     Get,
-    /// Reads several.
+    /// Reads a range of keys.
     Range,
     /// Compares and writes.
     Txn,
@@ -30,13 +30,13 @@ pub enum Kind {
     Transfer,
     /// Grants and revokes a lease.
     Lease,
-    /// Takes and gives back a lock, etcd's way.
+    /// Acquires and releases a lock through etcd's API.
     Lock,
-    /// The same with a sequencer.
+    /// Acquires and releases a lock through Synod's API, with a sequencer.
     FencedLock,
 }
 
-/// Keys of a batch.
+/// Number of keys per batch.
 const BATCH: u64 = 100;
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -49,7 +49,7 @@ const UNLOCK: &str = "/v3lockpb.Lock/Unlock";
 const OPEN: &str = "/synod.v1.Session/Open";
 const ACQUIRE: &str = "/synod.v1.Lock/Acquire";
 const RELEASE: &str = "/synod.v1.Lock/Release";
-/// Time to live of what holds a client's locks, seconds: longer than a load lasts.
+/// TTL in seconds of the lease or session behind a client's locks. It outlasts a run.
 const HOLDER_TTL_S: i64 = 3_600;
 
 struct Shared {
@@ -59,7 +59,7 @@ struct Shared {
     begun: Instant,
     count_from: Instant,
     end: Instant,
-    /// Requests begun, over all clients.
+    /// Number of requests started by all clients.
     begun_count: Cell<u64>,
     done: Cell<u64>,
     failed: Cell<u64>,
@@ -71,7 +71,7 @@ pub(crate) fn key(n: u64) -> Bytes {
     Bytes::from(format!("bench/{n:012}"))
 }
 
-/// Connections to all endpoints, in turn.
+/// Opens connections to all endpoints, round-robin.
 async fn connect(args: &Common) -> Outcome<Vec<Conn>> {
     let mut conns = Vec::new();
     for _ in 0..args.connections {
@@ -99,7 +99,7 @@ pub async fn run(name: &'static str, args: Common, kind: Kind) -> Outcome {
 
 async fn drive(name: &'static str, args: Common, kind: Kind, conns: &[Conn]) -> Outcome<Report> {
     let begun = Instant::now();
-    // What is to be counted by number has none, or it would take what is to be measured.
+    // Skip the warmup if the request count is fixed, or it would use up those requests.
     let counted = args.fill || args.requests > 0;
     let warmup = Duration::from_secs_f64(if counted { 0.0 } else { args.warmup });
     let seconds = if args.fill { 3_600.0 } else { args.seconds };
@@ -187,13 +187,13 @@ impl Shared {
         let now = Instant::now();
         if intended >= self.count_from && now <= self.end {
             let us = now.duration_since(intended).as_micros() as u64;
-            // Longer than ten minutes would not fit; no request waits so long.
+            // Recording fails only above ten minutes, which no request reaches.
             let _ = self.latencies.borrow_mut().record(us.max(1));
         }
     }
 }
 
-/// What a client of the lock loads holds its locks by.
+/// Creates the lease or session with which a client holds its locks.
 async fn holder(kind: Kind, conn: &Conn) -> Result<i64, String> {
     let ttl = HOLDER_TTL_S;
     match kind {
@@ -272,7 +272,7 @@ async fn one(shared: &Shared, conn: &Conn, which: u64, holder: i64) -> Result<()
     }
 }
 
-/// If the key's version is above −1 (always) then put.
+/// Builds a transaction that puts if the key's version exceeds −1, which is always true.
 fn compare_and_put(put: pb::PutRequest) -> pb::TxnRequest {
     use pb::compare::{CompareResult, CompareTarget, TargetUnion};
     let compare = pb::Compare {

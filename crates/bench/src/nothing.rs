@@ -1,5 +1,5 @@
-//! A tonic server that does nothing: it decodes a request and answers with a value. What
-//! it reaches is the bound of any server on tonic, measured by the same load.
+//! A no-op tonic server that decodes each request and returns a fixed value. Its throughput is an
+//! upper bound for any tonic server under the same load.
 
 use crate::Outcome;
 use clap::Args;
@@ -62,7 +62,7 @@ impl Kv for Nothing {
     }
 }
 
-/// Serves until it is ended.
+/// Serves until the process is killed.
 pub async fn run(args: NothingArgs) -> Outcome {
     let kv = KeyValue {
         key: super::loads::key(0),

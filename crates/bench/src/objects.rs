@@ -1,5 +1,5 @@
-//! Objects behind the S3 protocol, ours or another's: written, read and listed. Requests are signed in
-//! their URLs and their bodies are not, so that a load costs this side little.
+//! Write, read and list workloads for any S3 store. Requests use presigned URLs and unsigned
+//! bodies, to keep the client cheap.
 
 use super::{Output, Report, histogram, show_progress};
 use crate::Outcome;
@@ -17,11 +17,11 @@ use synod_base::Rng;
 use synod_s3::{Access, now, presign};
 use tokio::net::TcpStream;
 
-/// How long a signature is good, s: longer than a load lasts.
+/// Lifetime of a signature in seconds. It outlasts a run.
 const GOOD_FOR: u64 = 86_400;
-/// Objects that share a folder, for listings with a delimiter.
+/// Number of objects per common prefix, for listings with a delimiter.
 const IN_A_FOLDER: u64 = 1_000;
-/// Of an answer that is no success.
+/// Bytes of an error response after which the rest is dropped.
 const WORDS_MAX: usize = 300;
 
 /// What a request does.
@@ -73,7 +73,7 @@ pub struct ObjectArgs {
     output: Output,
 }
 
-/// A connection that is made anew when it breaks.
+/// A connection that reconnects when it breaks.
 struct Caller {
     host: String,
     access: Access,
@@ -89,7 +89,7 @@ impl Caller {
         Caller { host, access, open: None }
     }
 
-    /// The length of a successful answer's body.
+    /// Sends a request, and returns the body length of a successful response.
     async fn call(
         &mut self,
         method: Method,
@@ -134,7 +134,7 @@ impl Caller {
 struct Shared {
     args: ObjectArgs,
     data: Bytes,
-    /// `None`: each object is written once, in order.
+    /// The deadline, or `None` to write each object once, in order.
     end: Option<Instant>,
     begun: Cell<u64>,
     done: Cell<u64>,
@@ -182,7 +182,7 @@ async fn client(shared: Rc<Shared>, number: usize) {
             Err(e) => {
                 shared.failed.set(shared.failed.get() + 1);
                 *shared.error.borrow_mut() = Some(e);
-                // Who refuses everything is not asked without pause.
+                // Back off, in case the server rejects every request.
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }

@@ -1,4 +1,4 @@
-//! Small clients beside a large one: how long do they wait?
+//! Measures the latency that light clients see while a heavy client runs.
 
 use super::conn::{Conn, frame};
 use crate::Outcome;
@@ -10,12 +10,12 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use synod_etcd_proto::etcdserverpb as pb;
 
-/// Between two requests of one client.
+/// Delay between a client's requests.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Time to live of the leases that are renewed, seconds.
+/// TTL of the renewed leases, in seconds.
 const TTL_S: i64 = 60;
 
-/// The longest time that a small request took, with all attempts that failed, in milliseconds.
+/// Maximum latencies of small requests in milliseconds, including retries.
 #[derive(Clone, Copy, Default, Serialize)]
 pub struct Waits {
     /// Serializable reads of one key.
@@ -26,15 +26,15 @@ pub struct Waits {
     pub renewal_ms: f64,
 }
 
-/// Clients on each node, on a thread of their own: what the large client computes does not delay
-/// them.
+/// Light clients for each node. They run on their own thread, so that the heavy client's
+/// computation does not delay them.
 pub struct Others {
     ending: Arc<AtomicBool>,
     thread: JoinHandle<Outcome<Waits>>,
 }
 
 impl Others {
-    /// They begin to ask.
+    /// Starts the clients.
     pub fn begin(endpoints: &[String]) -> Others {
         let ending = Arc::new(AtomicBool::new(false));
         let (endpoints, ends) = (endpoints.to_vec(), ending.clone());
@@ -45,7 +45,7 @@ impl Others {
         Others { ending, thread }
     }
 
-    /// They stop.
+    /// Stops the clients and returns their maximum latencies.
     pub fn end(self) -> Outcome<Waits> {
         self.ending.store(true, Ordering::Relaxed);
         self.thread.join().map_err(|_| "a client panicked".to_owned())?
@@ -82,14 +82,14 @@ async fn ask(endpoints: Vec<String>, ends: Arc<AtomicBool>) -> Outcome<Waits> {
     Ok(waits)
 }
 
-/// A server that does not answer is not waited for at the end.
+/// Timeout for requests still in flight at the end.
 const LATE: Duration = Duration::from_secs(10);
 
-/// What every answer is read as.
+/// An empty message, as which any response decodes.
 #[derive(Clone, PartialEq, Message)]
 struct Any {}
 
-/// Asks again and again; the longest wait until an answer, ms.
+/// Repeats a request, and returns the maximum latency in milliseconds.
 async fn longest(conn: Conn, path: &str, message: bytes::Bytes, ends: Arc<AtomicBool>) -> f64 {
     let mut longest = Duration::ZERO;
     while !ends.load(Ordering::Relaxed) {

@@ -1,5 +1,5 @@
-//! `synod bench series`: a made-up fleet of hosts whose series are pushed by remote-write,
-//! to anything that takes it; and `synod bench page`: the same fleet as one page to scrape.
+//! `synod bench series` pushes the series of a synthetic fleet to any remote-write receiver. `synod
+//! bench page` serves the same fleet as one scrape target.
 
 use crate::Outcome;
 use bytes::Bytes;
@@ -20,12 +20,12 @@ use synod_promql::{Labels, parse_selector};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Barrier;
 
-/// Samples of a request.
+/// Number of samples per request.
 const REQUEST_SAMPLES: usize = 2_000;
-/// Steps after which connections wait for each other: servers refuse what is much older
-/// than the newest.
+/// Number of steps after which connections synchronize, because servers reject samples much older
+/// than their newest.
 const TOGETHER: usize = 30;
-/// Pages that differ, shown in turn.
+/// Number of distinct pages, served in rotation.
 const PAGES: usize = 4;
 
 /// Arguments of `synod bench series`.
@@ -71,13 +71,13 @@ pub struct Fleet {
     series: usize,
 }
 
-/// A number from these, the same each time, from 0 to 1.
+/// Returns a deterministic pseudorandom number from 0 to 1.
 fn chance(host: usize, series: usize, step: usize) -> f64 {
     let seed = ((host as u64) << 40) ^ ((series as u64) << 24) ^ step as u64;
     Rng::new(seed).below(1 << 53) as f64 / (1u64 << 53) as f64
 }
 
-/// Half of the series are counters, three in ten are gauges that wander, two never change.
+/// Returns a sample. Of ten series, five are counters, three are gauges and two are constant.
 fn value(host: usize, series: usize, step: usize) -> f64 {
     let size = 10.0 + (chance(host, series, 0xff_ffff) * 1_000.0).floor();
     match series % 10 {
@@ -137,8 +137,7 @@ impl SeriesArgs {
         Ok(())
     }
 
-    /// The series of a page of metrics, for each node of a cluster of three: what counts
-    /// grows, the rest wanders.
+    /// Replicates a metrics page's series for three nodes. Counters grow; the rest fluctuate.
     fn cluster(&self, page: &str) -> Outcome<Vec<Named>> {
         let mut all = Vec::new();
         let lines = page.lines().filter(|l| !l.starts_with('#')).enumerate();
@@ -155,7 +154,7 @@ impl SeriesArgs {
         Ok(all)
     }
 
-    /// Names of the series of some hosts, in order.
+    /// Returns the series of the given hosts, in order.
     fn names(&self, hosts: &[usize]) -> Vec<Named> {
         let of = |host: usize| {
             (0..self.fleet.series).map(move |series| {
@@ -172,10 +171,10 @@ impl SeriesArgs {
     }
 }
 
-/// A series: the numbers that its values come from, and its labels.
+/// A series: the host and series numbers that seed its values, and its labels.
 type Named = (usize, usize, Labels);
 
-/// Pushes the series of its share of the hosts, and those beside them, time by time.
+/// Pushes this connection's share of the hosts, plus the series in `beside`, in time order.
 async fn push(
     args: Arc<SeriesArgs>,
     number: usize,

@@ -1,13 +1,13 @@
-//! Servers on this machine, seen from outside: their CPU time and memory.
+//! Measures the CPU time and memory of local server processes through `/proc`.
 
 use std::collections::BTreeSet;
 use std::fs;
 
-/// The processes that listen at some endpoints.
+/// The processes that listen on a set of endpoints.
 pub struct Servers(BTreeSet<u32>);
 
 impl Servers {
-    /// Those among the endpoints (`HOST:PORT`) that are processes of this machine.
+    /// Finds the local processes that listen on the ports of the `HOST:PORT` endpoints.
     pub fn of(endpoints: &[String]) -> Servers {
         let port = |e: &String| e.trim_end_matches('/').rsplit(':').next()?.parse().ok();
         let ports: BTreeSet<u16> = endpoints.iter().filter_map(port).collect();
@@ -17,23 +17,23 @@ impl Servers {
         Servers(pids.filter(|pid| has_one(*pid, &sockets)).collect())
     }
 
-    /// How many there are.
+    /// Returns the number of processes.
     pub fn count(&self) -> usize {
         self.0.len()
     }
 
-    /// CPU seconds of all of them so far.
+    /// Returns their total CPU time in seconds.
     pub fn cpu_s(&self) -> f64 {
         self.0.iter().map(|pid| cpu_of(*pid)).sum()
     }
 
-    /// Memory of their own (without mapped files) of all of them, MiB.
+    /// Returns their total anonymous memory in MiB, which excludes mapped files.
     pub fn memory_mib(&self) -> f64 {
         self.0.iter().map(|pid| memory_of(*pid)).sum()
     }
 }
 
-/// The sockets that listen at these ports, as the links of open files name them.
+/// Returns the sockets that listen on these ports, named as in `/proc/PID/fd` links.
 fn listening(ports: &BTreeSet<u16>) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for table in ["/proc/net/tcp", "/proc/net/tcp6"] {
@@ -41,7 +41,7 @@ fn listening(ports: &BTreeSet<u16>) -> BTreeSet<String> {
             let fields: Vec<&str> = line.split_whitespace().collect();
             let [_, local, _, state, .., inode] = &fields[..fields.len().min(10)] else { continue };
             let port = local.rsplit(':').next().and_then(|p| u16::from_str_radix(p, 16).ok());
-            // 0A: it listens.
+            // State 0A is `TCP_LISTEN`.
             if *state == "0A" && port.is_some_and(|p| ports.contains(&p)) {
                 found.insert(format!("socket:[{inode}]"));
             }

@@ -1,6 +1,6 @@
-//! Active/passive services whose active instance fails, again and again: its agent is
-//! killed, or its check refused. How long until another is active, and whether two ever
-//! are.
+//! Benchmarks active/passive failover. Repeatedly fails the active instance by killing its agent or
+//! refusing its health check. Measures the time until another instance is active, and detects if
+//! two are ever active at once.
 
 use super::{Nodes, Output, histogram};
 use crate::Outcome;
@@ -17,7 +17,7 @@ use tokio::net::TcpListener;
 use tokio::process::{Child, Command};
 use tokio::task::JoinHandle;
 
-/// How long anything may take before it counts as stuck.
+/// Timeout for each step.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Arguments of `synod bench service`.
@@ -66,23 +66,23 @@ struct Switches {
     p90_ms: f64,
     p99_ms: f64,
     max_ms: f64,
-    /// Switches by time: up to so many ms, how many.
+    /// Histogram of failover times, as pairs of upper bound in milliseconds and count.
     by_ms: Vec<(u64, u64)>,
-    /// Times that an instance was active beside another.
+    /// Number of times that two instances were active at once.
     doubles: u64,
-    /// Times that a token was not greater than the one before.
+    /// Number of times that the fencing token did not increase.
     stale_tokens: u64,
-    /// Switches that no kill was the reason of.
+    /// Number of failovers without an injected failure.
     unasked: u64,
 }
 
-/// Milliseconds of the machine's monotonic clock, the same in all its processes.
+/// Returns milliseconds on the monotonic clock, which all local processes share.
 fn monotonic_ms() -> f64 {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     now.tv_sec as f64 * 1e3 + now.tv_nsec as f64 / 1e6
 }
 
-/// The active instance's work: it alone may have the file's lock, which ends with it.
+/// Runs as the active instance. Logs its start, and whether it got an exclusive file lock.
 pub async fn work(args: WorkerArgs) -> Outcome {
     let words = |e: &dyn std::fmt::Display| format!("{}: {e}", args.log.display());
     let lock = File::create(args.log.with_extension("lock")).map_err(|e| words(&e))?;
@@ -119,14 +119,14 @@ fn read(log: &Path) -> Vec<Began> {
     whole.lines().filter_map(line).collect()
 }
 
-/// What an instance's check connects to.
+/// The listener that an instance's health check connects to.
 struct Listening {
     port: u16,
     task: Option<JoinHandle<()>>,
 }
 
 impl Listening {
-    /// Listens at this port, or at any if it is 0.
+    /// Listens on `port`, or on any free port if it is 0.
     async fn at(port: u16) -> Outcome<Listening> {
         let words = |e: std::io::Error| format!("cannot listen: {e}");
         let listener = TcpListener::bind(("127.0.0.1", port)).await.map_err(words)?;
@@ -138,7 +138,7 @@ impl Listening {
     async fn stop(&mut self) {
         if let Some(task) = self.task.take() {
             task.abort();
-            // Aborted is what it shall be.
+            // The cancellation error is expected.
             let _ = task.await;
         }
     }
@@ -149,7 +149,7 @@ struct Agents {
     endpoints: String,
     dir: PathBuf,
     children: Vec<Child>,
-    /// Of those that are checked.
+    /// One listener per instance, if the instances have health checks.
     listening: Vec<Listening>,
 }
 
@@ -166,7 +166,7 @@ impl Agents {
             .args(["service", "register", &self.service, "--endpoints", &self.endpoints])
             .args(["--instance", &instance.to_string()])
             .args(check)
-            // In a group that the command's own is not: what lives on there is seen, too.
+            // `timeout` creates its own process group, so survivors there are detected too.
             .args(["--", "sh", "-c", "timeout 600 \"$0\" bench worker \"$1\"; true"])
             .arg(&own)
             .arg(self.log())
@@ -177,7 +177,7 @@ impl Agents {
             .map_err(|e| format!("cannot start an agent: {e}"))
     }
 
-    /// Until all instances are healthy again and one of them works.
+    /// Waits until all instances are healthy again and one is active.
     async fn settle(&self, client: &Client, count: usize, began: usize) -> Outcome {
         let begun = Instant::now();
         loop {
@@ -223,7 +223,7 @@ pub async fn run(args: ServiceArgs) -> Outcome {
     let mut rng = Rng::new(1);
     for kill in 1..=args.kills {
         agents.settle(&client, args.instances, kill).await?;
-        // At any moment between two renewals.
+        // Fail at a random point between two renewals.
         tokio::time::sleep(Duration::from_millis(rng.between(100, 1_100))).await;
         took.saturating_record(switch(&mut agents).await?);
         if args.output == Output::Text && kill % 20 == 0 {
@@ -234,7 +234,7 @@ pub async fn run(args: ServiceArgs) -> Outcome {
     Ok(())
 }
 
-/// Lets the active instance fail; microseconds until another works.
+/// Fails the active instance, and returns the microseconds until another is active.
 async fn switch(agents: &mut Agents) -> Outcome<u64> {
     let log = read(&agents.log());
     let (active, began) = (log.last().map(|b| b.instance).ok_or("nobody is active")?, log.len());

@@ -1,4 +1,4 @@
-//! What sessions cost the servers that only keep them: nobody asks for anything.
+//! Measures the server CPU and memory that idle sessions cost.
 
 use super::servers::Servers;
 use super::{Nodes, Output};
@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use synod_client::{Client, Session, SessionOptions};
 use tokio::task::JoinSet;
 
-/// Sessions that are opened at the same time.
+/// Number of sessions opened concurrently.
 const OPENING: usize = 64;
-/// Before the first is opened, the servers come to rest.
+/// Time for the servers to settle before the baseline is measured.
 const SETTLE: Duration = Duration::from_secs(3);
 
 /// Arguments of `synod bench session`.
@@ -42,16 +42,15 @@ struct Cost {
     sessions: usize,
     connections: usize,
     ttl_s: u64,
-    /// Server processes that were seen on this machine.
+    /// Number of server processes found on this machine.
     servers: usize,
-    /// How long it took to open all sessions.
+    /// Time to open all sessions.
     opened_s: f64,
-    /// CPU of all servers in percent of one core: without sessions, and what came
-    /// with them and their connections.
+    /// Total server CPU in percent of one core: the baseline, and the increase from the sessions
+    /// and their connections.
     idle_cpu_percent: f64,
     cpu_percent: f64,
-    /// Memory of all servers: without sessions, and what came with them and their
-    /// connections.
+    /// Total server memory: the baseline, and the increase from the sessions and their connections.
     idle_memory_mib: f64,
     memory_mib: f64,
     /// Sessions that were not safe at the end.
@@ -66,7 +65,7 @@ pub async fn run(args: SessionArgs) -> Outcome {
             args.cluster.endpoints.join(",")
         ));
     }
-    // What the servers make once is made by a session on each of them.
+    // Open one session per server first, to exclude one-time initialization.
     let mut clients = connect(&args.cluster.endpoints).await?;
     let warm = open(&clients, clients.len(), &args).await?;
     tokio::time::sleep(SETTLE).await;
@@ -77,7 +76,7 @@ pub async fn run(args: SessionArgs) -> Outcome {
     }
     let sessions = open(&clients, args.sessions, &args).await?;
     let opened_s = begun.elapsed().as_secs_f64();
-    // The first renewal of each still belongs to its opening: it begins the stream.
+    // Exclude each session's first renewal, which opens its stream.
     tokio::time::sleep(Duration::from_secs(args.ttl)).await;
     let (cpu, memory) = watch(&servers, args.seconds).await;
     let cost = Cost {
@@ -94,12 +93,12 @@ pub async fn run(args: SessionArgs) -> Outcome {
         unsafe_sessions: sessions.iter().filter(|s| !s.is_safe()).count(),
     };
     print(&cost, args.output);
-    // They end by themselves when nobody keeps them alive.
+    // The sessions expire once they are no longer renewed.
     drop((warm, sessions));
     Ok(())
 }
 
-/// A connection to each.
+/// Opens one connection to each endpoint.
 async fn connect(endpoints: &[String]) -> Outcome<Vec<Client>> {
     let mut clients = Vec::with_capacity(endpoints.len());
     for endpoint in endpoints {
@@ -136,7 +135,7 @@ fn opened(done: Opened) -> Outcome<Option<Session>> {
     }
 }
 
-/// CPU in percent of one core over so long, and memory at its end.
+/// Returns CPU usage over `seconds` in percent of one core, and memory at the end.
 async fn watch(servers: &Servers, seconds: f64) -> (f64, f64) {
     let (begun, before) = (Instant::now(), servers.cpu_s());
     tokio::time::sleep(Duration::from_secs_f64(seconds)).await;

@@ -1,4 +1,4 @@
-//! One client has much, or asks for much: what it costs the servers, and how long others wait.
+//! Measures the server cost of one very large workload, and its effect on other clients' latency.
 
 use super::conn::{Conn, frame};
 use super::others::{Others, Waits};
@@ -63,48 +63,48 @@ pub struct SizeArgs {
     output: Output,
 }
 
-/// What a size costs.
+/// The measured cost of a workload.
 #[derive(Serialize)]
 struct Cost {
     load: What,
     size: u64,
-    /// Keys, requests, watchers, renewals, locks or instances.
+    /// Number of keys, requests, watchers, renewals, locks or instances.
     done: u64,
     seconds: f64,
-    /// The servers' CPU time for one of them, ms.
+    /// Server CPU time per item, in milliseconds.
     cpu_ms: f64,
-    /// Memory that came with all of them, over all servers.
+    /// Increase in total server memory.
     memory_mib: f64,
-    /// Leases that ended though they were renewed.
+    /// Number of leases that expired despite renewals, or were never granted.
     lost: u64,
-    /// The longest waits of others.
+    /// Maximum latencies of the other clients.
     others: Waits,
 }
 
 const PREFIX: &str = "size/";
 const PUTS: u64 = 100;
-/// Requests of one kind that are repeated.
+/// Number of repetitions of a repeated request.
 const REPEATS: u64 = 300;
-/// Watchers on a stream.
+/// Number of watchers per stream.
 const STREAM: u64 = 1_000;
-/// Streams on a connection, at most.
+/// Maximum number of streams per connection.
 const STREAMS: u64 = 200;
-/// Time to live of the leases on one stream; a client renews each in a third of it.
+/// TTL of the leases, which one stream renews every third of the TTL.
 const LEASE_TTL: Duration = Duration::from_secs(10);
-/// How long all of them may take to be granted; others count as lost.
+/// Timeout for granting all leases. Those not granted count as lost.
 const GRANTED_WITHIN: Duration = Duration::from_secs(60);
-/// How long they are renewed.
+/// Duration of the renewal phase.
 const RENEWED: Duration = Duration::from_secs(25);
-/// How long a delete may take that was not answered in time.
+/// Time to wait for a delete to finish after its request timed out.
 const GONE_WITHIN: Duration = Duration::from_secs(120);
-/// How long answers are waited for at the end.
+/// Time to wait for outstanding responses at the end.
 const LATE: Duration = Duration::from_secs(3);
-/// A lock goes so often from one waiter to the next.
+/// Number of lock handoffs between waiters.
 const TURNS: u64 = 20;
-/// Longer than a load lasts.
+/// A TTL that outlasts a run.
 const HOLDER_TTL_S: i64 = 3_600;
 const LOCK_NAME: &str = "size-lock";
-/// The servers' rest, of which their CPU time without the load is known.
+/// Idle period for measuring the servers' baseline CPU usage.
 const REST: Duration = Duration::from_secs(3);
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -159,7 +159,7 @@ fn print(cost: &Cost, output: Output) {
     );
 }
 
-/// Runs the calls for 0 to `count`, so many at once.
+/// Runs `call` for each number in `0..count`, with at most `at_once` in flight.
 async fn each<F>(count: u64, at_once: usize, call: impl Fn(u64) -> F) -> Outcome
 where
     F: Future<Output = Outcome> + Send + 'static,
@@ -184,7 +184,7 @@ struct Load {
     channel: Channel,
     size: u64,
     value: bytes::Bytes,
-    /// What lasts until the servers' memory is read.
+    /// Values kept alive until the servers' memory has been measured.
     kept: Mutex<Vec<Box<dyn Any>>>,
 }
 
@@ -228,7 +228,7 @@ impl Load {
         .await
     }
 
-    /// Gives what was done, and how many leases were lost.
+    /// Runs the workload, and returns the numbers of completed items and lost leases.
     async fn run(&self, what: What) -> Outcome<(u64, u64)> {
         let all = pb::RangeRequest {
             key: PREFIX.into(),
@@ -247,7 +247,7 @@ impl Load {
                 let answer = self.conns[0].unary(path, frame(&delete)).await;
                 let done = match answer {
                     Ok(pb::DeleteRangeResponse { deleted, .. }) => same(deleted, self.size),
-                    // Servers answer after seven seconds, and go on.
+                    // Servers time out after seven seconds but keep deleting.
                     Err(why) => self.until_gone(all, why).await,
                 };
                 done.map(|()| 1)
@@ -269,7 +269,7 @@ impl Load {
         Ok(repeats)
     }
 
-    /// Watches the keys; gives how many there are once each is confirmed.
+    /// Watches the keys, and returns the number of watchers once all are confirmed.
     async fn watch(&self) -> Outcome<u64> {
         let (mut streams, mut next) = (Vec::new(), 0);
         while next < self.size {
@@ -300,7 +300,7 @@ impl Load {
         Ok(self.size)
     }
 
-    /// Waits until a range is empty; otherwise it was not deleted, for this reason.
+    /// Waits until a range is empty. Fails with `why` on timeout.
     async fn until_gone(&self, range: pb::RangeRequest, why: String) -> Outcome {
         let count = frame(&pb::RangeRequest { count_only: true, ..range });
         let begun = Instant::now();
@@ -314,8 +314,8 @@ impl Load {
         Err(why)
     }
 
-    /// Grants leases while one stream renews all that there are; gives the renewals, and how many
-    /// leases were lost.
+    /// Grants leases while one stream renews them all. Returns the numbers of renewals and lost
+    /// leases.
     async fn renew(&self) -> Outcome<(u64, u64)> {
         let leases = Arc::new(Mutex::new(Vec::new()));
         let (to, requests) = tokio::sync::mpsc::channel(1_024);
@@ -335,7 +335,7 @@ impl Load {
         let mut client = LeaseClient::new(self.channel.clone());
         let (end, mut ended) = tokio::sync::oneshot::channel::<()>();
         let renewed = tokio::spawn(async move {
-            // etcd answers a stream at its first renewal, so leases are granted meanwhile.
+            // etcd sends headers only at the first renewal, so grants must run concurrently.
             let answers = client.lease_keep_alive(ReceiverStream::new(requests)).await;
             let mut answers = answers.map_err(|e| e.to_string())?.into_inner();
             let (mut renewed, mut lost) = (0, BTreeSet::new());
@@ -361,21 +361,21 @@ impl Load {
                 Ok(())
             }
         });
-        // Renewals may leave a server no time for new leases.
+        // Renewals may starve new grants.
         if let Ok(done) = tokio::time::timeout(GRANTED_WITHIN, granted).await {
             done?;
         }
         let granted = leases.lock().unwrap_or_else(PoisonError::into_inner).len() as u64;
         tokio::time::sleep(RENEWED).await;
         sends.abort();
-        // A server that is minutes behind is not waited for.
+        // Do not wait for a server that is minutes behind.
         tokio::time::sleep(LATE).await;
         drop(end);
         let (renewed, lost) = renewed.await.map_err(|e| e.to_string())??;
         Ok((renewed, lost + self.size - granted))
     }
 
-    /// All wait for one lock; then it goes from one to the next a few times.
+    /// Queues all clients on one lock, then hands it over a few times.
     async fn wait(&self) -> Outcome<u64> {
         let (to, mut held) = tokio::sync::mpsc::channel(1);
         let mut waiters = JoinSet::new();
@@ -415,7 +415,7 @@ impl Load {
         Ok(self.size)
     }
 
-    /// Each instance has a session of its own.
+    /// Registers the instances, each with its own session.
     async fn register(&self) -> Outcome<u64> {
         each(self.size, 16, |number| {
             let conn = self.conn(number);
@@ -445,11 +445,11 @@ fn key(number: u64) -> bytes::Bytes {
     format!("{PREFIX}{number:012}").into()
 }
 
-/// Behind all keys that begin with it.
+/// Returns the range end for a prefix.
 fn end_of(prefix: &str) -> bytes::Bytes {
     let mut end = prefix.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {
-        // The prefixes here are text.
+        // The prefixes here are text, so this cannot overflow.
         *last += 1;
     }
     end.into()

@@ -1,4 +1,4 @@
-//! One writer, many watchers of its key: events delivered a second, none lost.
+//! Measures event throughput to many watchers of one key, and checks that no event is lost.
 
 use super::conn::{Conn, frame};
 use super::{Output, Report, histogram};
@@ -106,7 +106,7 @@ async fn drive(args: WatchArgs, seen: Rc<Seen>) -> Outcome<Report> {
     for w in writers {
         w.await.map_err(|e| e.to_string())?;
     }
-    // What is on its way still counts as delivered, and its time too.
+    // Wait for events in flight; they count, and so does their delivery time.
     let want = seen.writes.get() * args.watchers as u64;
     let patience = Instant::now() + Duration::from_secs(20);
     while seen.events.get() < want && Instant::now() < patience {

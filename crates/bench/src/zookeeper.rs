@@ -1,5 +1,5 @@
-//! Load by ZooKeeper's protocol, on bare connections: as much of it as reads, writes and the lock
-//! recipe need (create in order, list, watch the one before, delete).
+//! ZooKeeper workloads on raw connections. Implements just enough of the protocol for reads, writes
+//! and the lock recipe (sequential create, list, watch the predecessor, delete).
 
 use super::{Common, Report, histogram, show_progress};
 use crate::Outcome;
@@ -15,22 +15,22 @@ use tokio::net::TcpStream;
 
 const CREATE: i32 = 1;
 const DELETE: i32 = 2;
-/// Reads a node; the watch stays only if it is there.
+/// `getData`, which sets a watch only if the znode exists.
 const READ: i32 = 4;
 const WRITE: i32 = 5;
 const LIST: i32 = 8;
-/// The number of no request: a watch fired.
+/// The xid of a watch notification.
 const FIRED: i32 = -1;
 const NO_NODE: i32 = -101;
 const NODE_EXISTS: i32 = -110;
-/// Flags of a node that ends with its session and has the next number in its name.
+/// Create flags for an ephemeral sequential znode.
 const EPHEMERAL_IN_ORDER: i32 = 3;
 const IN_ORDER: i32 = 2;
 const PERSISTENT: i32 = 0;
 const ANY_VERSION: i32 = -1;
-/// As long as a server with default settings allows.
+/// The longest session timeout that a server allows by default.
 const SESSION_MS: i32 = 40_000;
-/// No answer here is longer.
+/// Maximum response size.
 const PACKET_MAX: usize = 16 << 20;
 
 /// What a request does.
@@ -58,7 +58,7 @@ struct Shared {
     error: RefCell<Option<String>>,
 }
 
-/// `synod bench zookeeper`. All clients have their sessions before the first one asks.
+/// Runs `synod bench zookeeper`. All sessions are opened before the load starts.
 pub async fn run(kind: Kind, args: Common) -> Outcome {
     let name = match kind {
         Kind::Create => "zookeeper-create",
@@ -113,7 +113,7 @@ pub async fn run(kind: Kind, args: Common) -> Outcome {
     Ok(())
 }
 
-/// A session for each client, and a node of its own.
+/// Opens a session and creates a znode for each client.
 async fn prepare(kind: Kind, args: &Common, value: &[u8]) -> Outcome<Vec<(Session, String)>> {
     let endpoint = |number: usize| &args.endpoints[number % args.endpoints.len()];
     let mut first = Session::open(endpoint(0)).await?;
@@ -165,7 +165,7 @@ async fn client(shared: &Shared, number: usize, mut session: Session, own: &str)
         let now = Instant::now();
         if begun >= shared.count_from && now <= shared.end {
             let us = now.duration_since(begun).as_micros() as u64;
-            // Longer than ten minutes would not fit; no request waits so long.
+            // Recording fails only above ten minutes, which no request reaches.
             let _ = shared.latencies.borrow_mut().record(us.max(1));
         }
     }
@@ -215,7 +215,7 @@ impl Session {
         Ok(packet.into())
     }
 
-    /// The next answer, or that a watch fired: (number, error, the rest).
+    /// Reads the next response or watch notification as (xid, error code, body).
     async fn answer(&mut self) -> Outcome<(i32, i32, Bytes)> {
         let mut packet = self.packet().await?;
         if packet.remaining() < 16 {
@@ -229,7 +229,7 @@ impl Session {
         Ok((number, error, packet))
     }
 
-    /// One request; the error is the server's.
+    /// Sends one request. The inner error is the server's error code.
     async fn try_call(
         &mut self,
         kind: i32,
@@ -266,7 +266,7 @@ impl Session {
         self.try_call(CREATE, fill).await
     }
 
-    /// A node that stays, if it is not there.
+    /// Creates a persistent znode if it does not exist.
     async fn make(&mut self, path: &str) -> Outcome {
         match self.create(path, b"", PERSISTENT).await? {
             Ok(_) | Err(NODE_EXISTS) => Ok(()),
@@ -274,7 +274,7 @@ impl Session {
         }
     }
 
-    /// ZooKeeper's recipe: a node in the queue, and a watch on the one before it.
+    /// Acquires a lock by ZooKeeper's recipe: join the queue, then watch the predecessor.
     async fn acquire(&mut self, lock: &str) -> Outcome<String> {
         let created = self.create(&format!("{lock}/lock-"), b"", EPHEMERAL_IN_ORDER).await?;
         let mut created = created.map_err(|e| format!("cannot queue at {lock}: error {e}"))?;
