@@ -1,4 +1,4 @@
-//! The agent: says what its node offers, and runs what it has grants for.
+//! The node agent: publishes the node's offer and runs the tasks it has grants for.
 
 use crate::left::{Begun, Left};
 use crate::node::Stop;
@@ -14,18 +14,18 @@ use synod_client::{Change, Error};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// Pause after something could not be read or written.
+/// Delay before retrying a failed read or write.
 const AFTER_FAILURE: Duration = Duration::from_millis(200);
-/// How long tasks may take to be left to an agent that comes at once: less than their session lasts.
+/// Timeout for handing tasks over during a reload. Shorter than their session's TTL.
 const LEFT_WITHIN: Duration = Duration::from_secs(2);
-/// Things that a task is asked before it looks.
+/// Capacity of a task's command channel.
 const ASKS_MAX: usize = 4;
-/// Tasks whose output is kept; with one more the oldest is removed.
+/// Maximum number of finished runs whose output is kept.
 const FOLDERS_MAX: usize = 500;
 /// How often old output is evicted if the disk is nearly full.
 const EVICT_EVERY: Duration = Duration::from_millis(250);
 
-/// Keeps disk space free for the keepers, which write the output, until it is dropped.
+/// Keeps disk space free for the keepers, which write task output. Runs until dropped.
 async fn keep_headroom(folder: PathBuf) {
     let cache = Arc::new(OutputCache(folder));
     let registered = cache.clone();
@@ -44,13 +44,14 @@ async fn keep_headroom(folder: PathBuf) {
 /// A node's agent, for one session.
 pub(crate) struct Agent {
     shared: Arc<Shared>,
-    /// By the names of their runs ([`run_name`]); each as long as its grant is there.
+    /// Command channels by run name ([`run_name`]). An entry lives as long as its grant.
     asks: BTreeMap<String, mpsc::Sender<Ask>>,
     works: JoinSet<Option<Stays>>,
 }
 
 impl Agent {
-    /// One that goes on with these tasks. Those whose runs are not `granted` any more are ended.
+    /// Creates an agent that adopts the tasks in `left`, and stops those that are no longer
+    /// `granted`.
     pub fn new(shared: Arc<Shared>, left: Left, granted: impl Fn(&str) -> bool) -> Agent {
         let mut agent = Agent { shared, asks: BTreeMap::new(), works: JoinSet::new() };
         for (run, (Begun { job, task, token, grant, .. }, keeper)) in left {
@@ -71,7 +72,7 @@ impl Agent {
         agent
     }
 
-    /// Runs tasks until the session is over. What must not run on without it is ended by its keeper.
+    /// Runs tasks until the session ends. Keepers kill the tasks that must not outlive the session.
     pub async fn run(&mut self) {
         let shared = self.shared.clone();
         let mut offers = shared.client.mirror(&keys::offer(&shared.settings.name));
@@ -86,7 +87,7 @@ impl Agent {
                     Ok(()) => {
                         let offered = self.offer(&View::of(offers.entries())).await;
                         if offered.is_err() {
-                            // It is read, and offered, again.
+                            // A new mirror triggers another read and another attempt.
                             offers = shared.client.mirror(&keys::offer(&shared.settings.name));
                         }
                         offered
@@ -102,7 +103,7 @@ impl Agent {
         }
     }
 
-    /// Says what the node offers, unless that is known. (Somebody may have deleted it.)
+    /// Publishes the node's offer if the stored one is missing or out of date.
     async fn offer(&self, view: &View) -> Result<(), Error> {
         let session = self.shared.session.id();
         let name = &self.shared.settings.name;
@@ -115,17 +116,17 @@ impl Agent {
         self.shared.client.write_if(Vec::new(), vec![put], None).await.map(drop)
     }
 
-    /// Begins what has a grant of this session, and tells the others what changed.
+    /// Starts tasks newly granted to this session, and forwards stop requests to running ones.
     fn look(&mut self, view: &View) {
         let session = self.shared.session.id();
-        // Grants that were given together have the same token.
+        // Grants issued in one transaction share a token.
         let own: BTreeMap<String, _> = (view.grants.iter())
             .filter(|(_, known)| known.session == session)
             .map(|((_, job, task), known)| {
                 (run_name(job, *task, known.created), (job, task, known))
             })
             .collect();
-        // Without its grant a task may run elsewhere soon.
+        // A task that lost its grant may soon be rescheduled elsewhere.
         self.asks.retain(|run, _| own.contains_key(run));
         for (run, (job, task, known)) in own {
             let ask = self.asks.entry(run).or_insert_with(|| {
@@ -136,14 +137,14 @@ impl Agent {
                 ask
             });
             if let Some(leave) = &known.record.leave {
-                // Full, it has heard of it already.
+                // If the channel is full, the task already has the request.
                 let _ = ask.try_send(Ask::Leave(leave.clone()));
             }
         }
         self.forget_output();
     }
 
-    /// Removes the oldest output, if there is too much.
+    /// Removes the output of the oldest runs beyond [`FOLDERS_MAX`].
     fn forget_output(&self) {
         let mut all: Vec<(i64, PathBuf)> = Vec::new();
         let folder = &self.shared.settings.folder;
@@ -155,7 +156,7 @@ impl Agent {
         }
         all.sort();
         let oldest = all.iter().take(all.len().saturating_sub(FOLDERS_MAX));
-        // A task that has lost its grant may still be ending.
+        // A task that lost its grant may still be shutting down.
         for (_, folder) in oldest.filter(|(_, folder)| !may_be_running(folder)) {
             if let Err(e) = std::fs::remove_dir_all(folder) {
                 let file = folder.display();
@@ -164,7 +165,7 @@ impl Agent {
         }
     }
 
-    /// Ends tasks and waits for that. Gives those that are left to the next agent.
+    /// Stops tasks and waits for them. Returns the tasks handed over to the next agent.
     pub async fn end(mut self, stop: Stop) -> Vec<Stays> {
         let _ = self.shared.closing.set(Instant::now());
         let word = match stop {
@@ -184,8 +185,8 @@ impl Agent {
         if stop != Stop::GoesOn {
             all.await;
         } else if tokio::time::timeout(LEFT_WITHIN, all).await.is_err() {
-            // One that waits for the cluster, say, must not hold up the others. It may run, so it keeps its
-            // grant, too.
+            // A slow task (one blocked on the cluster, say) must not delay the others. It may be
+            // running, so it keeps its grant too.
             self.works.shutdown().await;
             let slow =
                 self.asks.into_keys().filter(|run| left.iter().all(|stays| stays.run != *run));

@@ -1,31 +1,31 @@
-//! Whether the new version of a service fails more requests than the old one: a function of what the
-//! balancers have counted while both served. What makes both fail, a database say, is no reason to go back.
+//! Canary analysis: compares the error rates that load balancers counted for a service's new and
+//! old versions. A fault that affects both, such as a database outage, causes no rollback.
 
 use crate::{JobRecord, View};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use synod_base::planted;
 
-/// Fewer failures show nothing. A balancer sends an instance nothing more after so many in a row.
+/// Minimum number of failures for a verdict. A balancer ejects an instance after this many in a
+/// row.
 const FAILED_MIN: u64 = 5;
-/// Nor does a share of failures that is larger by less.
+/// Minimum difference between the error rates.
 const MORE_MIN: f64 = 0.01;
-/// By how many standard errors the shares differ when that is no chance, though it is looked at again
-/// and again; and when it may not be.
+/// Z-score thresholds: `SURE` is significant even under repeated testing, `DOUBT` only suspicious.
 const SURE: f64 = 4.0;
 const DOUBT: f64 = 2.0;
 
-/// Requests that were sent to the instances of one version.
+/// Request counts for the instances of one version.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Answers {
-    /// All of them.
+    /// Total requests.
     pub requests: u64,
-    /// Those with a status from 500 to 599, or without a whole answer.
+    /// Requests with a 5xx status or an incomplete response.
     pub failed: u64,
 }
 
 impl Answers {
-    /// Both together.
+    /// Returns the sum of both counts.
     pub fn and(self, other: Answers) -> Answers {
         let requests = self.requests.saturating_add(other.requests);
         Answers { requests, failed: self.failed.saturating_add(other.failed) }
@@ -36,7 +36,7 @@ impl Answers {
     }
 }
 
-/// The version that an update brings, beside the one before.
+/// Request counts of a rollout's new and old versions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Compared {
     new: Answers,
@@ -45,7 +45,7 @@ pub(crate) struct Compared {
 }
 
 impl Compared {
-    /// By how many standard errors the new version's share of failures is larger.
+    /// Returns by how many standard errors the new version's error rate is higher.
     fn worse_by(&self) -> f64 {
         let more = self.new.share() - self.old.share();
         if more < MORE_MIN || self.new.requests == 0 || self.old.requests == 0 {
@@ -59,12 +59,12 @@ impl Compared {
         more / (both * (1.0 - both) * few).sqrt()
     }
 
-    /// Whether the new version is a bad one.
+    /// Returns whether the new version is significantly worse.
     pub fn is_bad(&self) -> bool {
         self.new.failed >= FAILED_MIN && self.worse_by() >= SURE
     }
 
-    /// Whether more requests should show what it is.
+    /// Returns whether the rollout should wait for more requests.
     pub fn is_in_doubt(&self) -> bool {
         self.worse_by() >= DOUBT && !planted("answers: nobody waits for more")
     }
@@ -82,7 +82,7 @@ impl fmt::Display for Compared {
 }
 
 impl View {
-    /// What all balancers have seen of a service's update, if one is under way.
+    /// Sums the counts of all balancers for a service's rollout, if one is in progress.
     pub(crate) fn compared(&self, job: &JobRecord) -> Option<Compared> {
         let old_version = job.rollout.before.as_ref().filter(|_| job.rollout.open)?.number;
         let of = |version: u64| {

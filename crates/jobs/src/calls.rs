@@ -1,4 +1,4 @@
-//! What users ask of the cluster.
+//! The client API for jobs.
 
 use crate::contain::resolved;
 use crate::records::encode;
@@ -8,25 +8,25 @@ use std::time::Duration;
 use synod_client::{Change, Client, Condition, Error, Mirror};
 use synod_schedule::{QueueShare, Running, Why, check_name, plan, why};
 
-/// How often something is tried that others change at the same time.
+/// Maximum attempts at a write that conflicts with concurrent changes.
 const TRIES: usize = 10;
-/// Between two looks whether a job that was stopped has ended.
+/// Poll interval while waiting for a stopped job to end.
 const ENDED_AGAIN: Duration = Duration::from_millis(200);
 
-/// Why something was not done.
+/// An error from the jobs API.
 #[derive(Debug)]
 pub enum Refused {
-    /// The job cannot be run.
+    /// The job or request is invalid.
     Bad(String),
-    /// A job of this name has not ended.
+    /// A job with this name is still active.
     Runs(String),
-    /// It ends just now.
+    /// The job is stopping.
     Ends(String),
     /// There is no job of this name.
     Unknown(String),
-    /// Others change it all the time.
+    /// Every attempt conflicted with a concurrent change.
     Contended(String),
-    /// The cluster did not do it.
+    /// The request to the cluster failed.
     Cluster(Error),
 }
 
@@ -61,34 +61,34 @@ impl From<Error> for Refused {
     }
 }
 
-/// The cluster's jobs, for programs and commands.
+/// A client for the cluster's jobs.
 #[derive(Clone)]
 pub struct Jobs {
     client: Client,
 }
 
 impl Jobs {
-    /// By this client.
+    /// Wraps a cluster client.
     pub fn new(client: Client) -> Jobs {
         Jobs { client }
     }
 
-    /// By which it reaches the cluster.
+    /// Returns the underlying cluster client.
     pub fn client(&self) -> Client {
         self.client.clone()
     }
 
-    /// All that is known now.
+    /// Reads a snapshot of all job state.
     pub async fn view(&self) -> Result<View, Refused> {
         Ok(View::of(&self.client.read_all(keys::ROOT).await?.1))
     }
 
-    /// The same, and what changes; [`View::of`] reads it.
+    /// Watches all job state. Parse the entries with [`View::of`].
     pub fn follow(&self) -> Mirror {
         self.client.mirror(keys::ROOT)
     }
 
-    /// Has the cluster run a job. A job of the same name that has ended is forgotten.
+    /// Submits a job, replacing a finished job of the same name.
     pub async fn submit(&self, job: &Job) -> Result<(), Refused> {
         job.check().map_err(Refused::Bad)?;
         let job = &resolved(&self.client, job.clone()).await?;
@@ -116,8 +116,8 @@ impl Jobs {
         Err(Refused::Contended(job.name.clone()))
     }
 
-    /// Has a service run as `change` makes it from what it is, or from nothing; the number of its
-    /// version. `anew`: all instances begin anew, also if nothing changes.
+    /// Creates or updates a service, and returns its version. `change` maps the current spec, if
+    /// any, to the new one. `anew` restarts all instances even if the spec is unchanged.
     pub async fn deploy(
         &self,
         name: &str,
@@ -134,7 +134,7 @@ impl Jobs {
                 Some(record) if !record.job.stays => return Err(Refused::Runs(name.into())),
                 _ => {}
             }
-            // What has failed is tried again: its cause may be elsewhere.
+            // Retry a failed version, since the cause may have been external.
             let fails = |known: &Known<JobRecord>| view.failure(&known.record, now_ms()).is_some();
             let anew = anew || runs.is_some_and(fails);
             let was = before.map(|known| &known.record).filter(|record| record.job.stays);
@@ -159,8 +159,8 @@ impl Jobs {
         Err(Refused::Contended(name.into()))
     }
 
-    /// Has a service run what it ran before its last change, or an earlier version; the number of what
-    /// runs then.
+    /// Rolls a service back to version `to`, or to the previous one. Returns the resulting version
+    /// number.
     pub async fn revert(&self, name: &str, to: Option<u64>) -> Result<u64, Refused> {
         let key = keys::job(name);
         for _ in 0..TRIES {
@@ -180,7 +180,7 @@ impl Jobs {
         Err(Refused::Contended(name.into()))
     }
 
-    /// Has a job's tasks end, and no more of them begin.
+    /// Stops a job's running tasks and prevents the rest from starting.
     pub async fn stop(&self, name: &str) -> Result<(), Refused> {
         let key = keys::job(name);
         for _ in 0..TRIES {
@@ -201,9 +201,10 @@ impl Jobs {
         Err(Refused::Contended(name.into()))
     }
 
-    /// Has all tasks of a job begin anew. Those of a service do so one after the other, as the version
-    /// that is returned. Another job is stopped, and submitted again when it has ended: if the caller
-    /// stops waiting before that, the job stays stopped.
+    /// Restarts all tasks of a job.
+    ///
+    /// A service gets a rolling restart, whose version is returned. A batch job is stopped, then
+    /// resubmitted once it has ended; if this future is dropped in between, the job stays stopped.
     pub async fn restart(&self, name: &str) -> Result<Option<u64>, Refused> {
         let unknown = || Refused::Unknown(name.into());
         let was = self.view().await?.jobs.remove(name).ok_or_else(unknown)?.record;
@@ -220,8 +221,8 @@ impl Jobs {
         }
     }
 
-    /// Says how many licences of a name the cluster has; none: it is forgotten. Tasks that have
-    /// more of them keep those, and get no others.
+    /// Sets the size of a licence pool; 0 deletes the pool. Running tasks keep their licences even
+    /// if the pool shrinks below the number in use.
     pub async fn set_licences(&self, name: &str, count: u64) -> Result<(), Refused> {
         check_name("licence", name).map_err(Refused::Bad)?;
         let key = keys::licences(name);
@@ -232,7 +233,7 @@ impl Jobs {
         .await
     }
 
-    /// Says what a queue is to have.
+    /// Sets a queue's share of the cluster.
     pub async fn set_queue(&self, name: &str, share: QueueShare) -> Result<(), Refused> {
         check_name("queue", name).and_then(|()| share.check()).map_err(Refused::Bad)?;
         let key = keys::queue(name);
@@ -243,28 +244,28 @@ impl Jobs {
         .await
     }
 
-    /// Changes what the whole cluster goes by.
+    /// Writes a cluster-wide scheduling setting.
     pub(crate) async fn set(&self, change: Change) -> Result<(), Refused> {
-        // Whoever gives out places by what was known before is refused.
+        // Invalidate placements computed from the old setting.
         let turn = Change::Put(keys::TURN.into(), encode(&now_ms()), 0);
         self.client.write_if(Vec::new(), vec![change, turn], None).await?;
         Ok(())
     }
 }
 
-/// What would become of a job that is not submitted.
+/// The result of a scheduling dry run.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Forecast {
-    /// The tasks that would begin now, and where.
+    /// The tasks that would start now, and their nodes.
     pub places: Vec<(u32, String)>,
-    /// Whose tasks would make room: job, number and node.
+    /// The tasks that would be preempted: job, task number and node.
     pub victims: Vec<(String, u32, String)>,
-    /// Why the others would wait.
+    /// The reason the remaining tasks would wait.
     pub why: Option<Why>,
 }
 
 impl View {
-    /// Decides as the scheduler would, and writes nothing.
+    /// Runs the scheduler for a job without writing anything.
     pub fn forecast(&self, job: &Job) -> Forecast {
         let job = &job.to_keep();
         let mut state = self.state(now_ms());
@@ -287,7 +288,7 @@ impl View {
         }
         let waits = (others..state.waiting.len())
             .find(|request| !plan.places.iter().any(|place| place.request == *request));
-        // Those that would begin now hold room, too.
+        // Tasks that would start now also consume resources.
         let begun = plan.places.iter().flat_map(|place| {
             let request = &state.waiting[place.request];
             let nodes = place.nodes.iter().map(|node| state.offers[*node].node.clone());
@@ -310,14 +311,15 @@ impl View {
         forecast
     }
 
-    /// Why a job's tasks that wait do so; `None` if none does, or they are about to begin.
+    /// Explains why a job's tasks are pending. Returns `None` if none is, or they are about to
+    /// start.
     pub fn why(&self, job: &Known<JobRecord>) -> Option<Why> {
         let state = self.state(now_ms());
         let waits = state.waiting.iter().find(|request| request.job == job.record.job.name)?;
         why(&state, waits)
     }
 
-    /// What would keep a job that is not submitted from beginning now.
+    /// Explains why a job could not start now if it were submitted.
     pub fn why_not(&self, job: &Job) -> Option<Why> {
         let job = &job.to_keep();
         let mut state = self.state(now_ms());

@@ -12,21 +12,20 @@ use synod_client::Client;
 use synod_containers::{Image, Images, Registry, Resolved, Runtime, Task};
 use tokio::sync::mpsc;
 
-/// The arguments by which this program becomes what a task's container is started by
-/// ([`synod_containers::contain`]).
+/// The subcommand that launches a task's container ([`synod_containers::contain`]).
 const CONTAIN: [&str; 2] = ["job", "contain"];
-/// Where a node keeps images, and what runs them.
+/// Subdirectories for the image cache and the container runtime.
 const IMAGES: &str = "images";
 const RUNTIME: &str = "containers";
-/// The folder of a task's own layer.
+/// The directory of a task's writable layer.
 const LAYER: &str = "container";
-/// What a task has of the machine's environment, and not in an image.
+/// Host environment variables that containers do not inherit.
 const OF_MACHINE: [&str; 4] = ["HOME", "LANG", "PATH", "TZ"];
-/// Exit codes from here on are those of signals.
+/// Exit codes above this mean termination by a signal.
 const SIGNALLED: i32 = 128;
 
-/// The job with the digest of the image that its name stands for now, unless it has one. So all of its tasks run
-/// the same, also when the name is given to another image.
+/// Pins the job's image to its current digest, unless it is already pinned. All tasks then run the
+/// same image even if the tag moves.
 pub(crate) async fn resolved(client: &Client, mut job: Job) -> Result<Job, Refused> {
     let Some(Resolved { name, digest: None }) = job.image.take_if(|image| image.digest.is_none())
     else {
@@ -40,7 +39,7 @@ pub(crate) async fn resolved(client: &Client, mut job: Job) -> Result<Job, Refus
     Ok(job)
 }
 
-/// What a node runs images by.
+/// A node's image cache and container runtime.
 #[derive(Clone)]
 pub(crate) struct Containers {
     images: Arc<Images>,
@@ -48,7 +47,7 @@ pub(crate) struct Containers {
 }
 
 impl Containers {
-    /// Finds out whether images can run here. The containers of the runs in `stay` are left alone.
+    /// Checks that this node can run containers. Leaves the containers of the runs in `stay` alone.
     pub async fn find(
         folder: &Path,
         groups: &Groups,
@@ -64,16 +63,16 @@ impl Containers {
     }
 }
 
-/// What becomes of a task that has a place.
+/// The result of preparing a placed task.
 pub(crate) enum Ready {
-    /// It begins, in a container if its job has an image.
+    /// The task can start, in a container if its job has an image.
     Begins(Option<Container>, Order),
-    /// It was to end before its image was here, or that cannot run.
+    /// The task was stopped during the image pull, or the image cannot run.
     Ends(Result<Option<Run>, String>),
 }
 
 impl Ready {
-    /// Waits for the image of the job, if it has one.
+    /// Waits for the job's image, if it has one.
     pub async fn of(
         shared: &Shared,
         job: &Job,
@@ -109,12 +108,13 @@ pub(crate) struct Container {
     name: String,
     image: String,
     folder: PathBuf,
-    /// It stays as long as the task runs.
+    /// Pins the image while the task runs.
     _files: Option<Arc<Image>>,
 }
 
 impl Container {
-    /// Gets the image of a job, and has the order start it; `None`: the job has none.
+    /// Pulls the job's image and rewrites `order` to start it. Returns `None` if the job has no
+    /// image.
     async fn of(
         shared: &Shared,
         job: &Job,
@@ -146,7 +146,7 @@ impl Container {
         let places = [show(&files.root), show(&folder), "--".into()];
         order.command = contain.chain(places).chain(start).collect();
         order.env = env;
-        // The runtime enters the groups with the program alone.
+        // The runtime moves only the container's process into the cgroups.
         order.entrances = Vec::new();
         order.stop_signal = files.config.stop_signal();
         order.pid_file = Some(Runtime::pid_file(&folder));
@@ -154,7 +154,7 @@ impl Container {
         Ok(Some(Container { runtime, name, image, folder, _files: Some(files) }))
     }
 
-    /// The one that a task runs in, if it has an image.
+    /// Returns the container of an adopted task, if its job has an image.
     pub async fn resume(shared: &Shared, job: &Job, task: &Path) -> Option<Container> {
         let (containers, image) = (shared.containers.as_ref()?, job.image.as_ref()?);
         let (client, near) = (shared.client.clone(), shared.settings.name.clone());
@@ -166,7 +166,7 @@ impl Container {
         Some(Container { runtime, name, image, folder, _files: files })
     }
 
-    /// How its program has ended, by how the runtime did.
+    /// Translates the runtime's exit status into that of the contained program.
     pub fn ended(&self, run: Run) -> Run {
         let Run::Ended { end, stderr } = run else { return run };
         Run::Ended { end: self.end(end), stderr }
@@ -184,7 +184,7 @@ impl Container {
         }
     }
 
-    /// Removes what is left of it.
+    /// Deletes the container.
     pub async fn clean(&self) {
         self.runtime.delete(&self.name).await;
     }

@@ -1,4 +1,4 @@
-//! What the scheduler writes, by what it knows: a function without a clock or a socket.
+//! Computes the scheduler's transactions from a snapshot, without a clock or I/O.
 
 use crate::records::encode;
 use crate::view::asked_by;
@@ -10,20 +10,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use synod_client::{Change, Condition};
 use synod_schedule::{Held, Holds, Plan, Request, State, plan};
 
-/// Tasks that get a place in one transaction, each with two writes and up to three conditions:
-/// a server takes 128 of each.
+/// Maximum placements per transaction. Each needs two writes and up to three conditions, and a
+/// server accepts 128 of each.
 const PLACES_MAX: usize = 40;
-/// Transactions of one turn. What is left waits for the next.
+/// Maximum transactions per scheduling round. The rest wait for the next round.
 const STEPS_MAX: usize = 200;
-/// A task that ran for so long is not one that takes its nodes down: its losses count from nothing.
+/// A task that ran this long is not what crashes its nodes, so its loss count resets.
 const LONG_MS: u64 = 600_000;
-/// Jobs that have ended and are kept.
+/// Maximum number of finished jobs retained.
 const ENDED_MAX: usize = 1_000;
-/// How long after its node's process has begun a loss shows that the process lived on: one that
-/// takes the place of another begins soon after that, and the loss is known some seconds later.
+/// A loss recorded this long after the node's process started proves that the process survived it.
+/// A restarted process starts within seconds of the loss being recorded.
 const SURELY_MS: u64 = 30_000;
 
-/// One transaction: it is made whole or not at all.
+/// One atomic transaction.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Step {
     pub events: Vec<Event>,
@@ -31,7 +31,7 @@ pub(crate) struct Step {
     pub changes: Vec<Change>,
 }
 
-/// What is to be written now. The steps do not depend on each other.
+/// Returns the transactions to write now. They are independent of each other.
 pub(crate) fn decide(view: &View, now_ms: u64) -> Vec<Step> {
     let mut steps = lost(view, now_ms);
     steps.extend(stood_still(view));
@@ -39,7 +39,7 @@ pub(crate) fn decide(view: &View, now_ms: u64) -> Vec<Step> {
     steps.extend(stopped(view));
     steps.extend(drain::steps(view));
     steps.extend(rollout::steps(view, now_ms));
-    // What a lost task leaves is counted when it is known to wait.
+    // Place tasks only after lost ones have been marked as pending.
     if steps.is_empty() {
         let state = view.state(now_ms);
         let plan = plan(&state, PLACES_MAX);
@@ -51,7 +51,8 @@ pub(crate) fn decide(view: &View, now_ms: u64) -> Vec<Step> {
     steps
 }
 
-/// Tasks that had a place, which ended with its agent's session: the work ended before that.
+/// Handles tasks whose grant expired with the agent's session. Their processes were killed before
+/// that.
 fn lost(view: &View, now_ms: u64) -> Vec<Step> {
     let places: BTreeSet<(&String, u32)> =
         view.grants.keys().map(|(_, job, number)| (job, *number)).collect();
@@ -65,7 +66,7 @@ fn lost(view: &View, now_ms: u64) -> Vec<Step> {
             return None;
         }
         let known = view.jobs.get(job)?;
-        // A node that ends now and then must not end what runs for years.
+        // Occasional node failures must not exhaust the reruns of a task that runs for years.
         let ran_long = match &task.record.state {
             TaskState::Running { since_ms, .. } => now_ms.saturating_sub(*since_ms) >= LONG_MS,
             _ => false,
@@ -100,8 +101,8 @@ fn lost(view: &View, now_ms: u64) -> Vec<Step> {
     view.tasks.iter().filter_map(step).collect()
 }
 
-/// Tasks whose node was taken for lost, and is back as the same process: they had no part in that,
-/// and it does not bring them nearer to their last run.
+/// Refunds the rerun of each task whose node was declared lost but only stalled, and came back as
+/// the same process.
 fn stood_still(view: &View) -> Vec<Step> {
     let paused = |attempt: &Attempt| {
         let begun = view.offers.get(&attempt.node).map_or(0, |known| known.record.begun_ms);
@@ -122,7 +123,7 @@ fn stood_still(view: &View) -> Vec<Step> {
     view.tasks.iter().filter_map(step).collect()
 }
 
-/// What programs had that ask for it no more, or whose sessions are over: others can have it.
+/// Frees the reservations of programs that released them or lost their session.
 fn returned(view: &View) -> Vec<Step> {
     let gone = view.held.iter().filter(|(id, _)| !view.asks.contains_key(*id));
     let step = |(id, known): (&String, &Known<Held>)| {
@@ -140,7 +141,7 @@ fn returned(view: &View) -> Vec<Step> {
     gone.map(step).collect()
 }
 
-/// Asks a task to end.
+/// Builds the transaction that asks a task to stop.
 pub(crate) fn leaves(place: &(String, String, u32), grant: &Known<Grant>, why: Leave) -> Step {
     let (node, job, task) = place.clone();
     let key = keys::grant(&node, &job, task);
@@ -152,7 +153,7 @@ pub(crate) fn leaves(place: &(String, String, u32), grant: &Known<Grant>, why: L
     }
 }
 
-/// The tasks of jobs that were stopped, or are there no more.
+/// Stops the tasks of stopped or deleted jobs.
 fn stopped(view: &View) -> Vec<Step> {
     let wanted = |job: &String| view.jobs.get(job).is_some_and(|known| !known.record.stopped);
     let stay = |grant: &Known<Grant>| matches!(grant.record.leave, Some(Leave::Stopped));
@@ -174,8 +175,8 @@ fn preempted(view: &View, state: &State, plan: &Plan) -> Vec<Step> {
     each.collect()
 }
 
-/// All that begins, in one transaction: it fails if an offer, a job or a task is not as it was,
-/// or if places were given out since, perhaps by a transaction that was thought to be lost.
+/// Builds one transaction for all placements. It fails if an offer, job or task has changed, or if
+/// other placements were made since, perhaps by a transaction presumed lost.
 fn placed(view: &View, state: &State, plan: &Plan) -> Option<Step> {
     let mut begins = Begins::new(view, state.now_ms);
     for place in &plan.places {
@@ -196,11 +197,11 @@ fn placed(view: &View, state: &State, plan: &Plan) -> Option<Step> {
     Some(Step { events, conditions, changes })
 }
 
-/// The transaction by which places are given out, as it grows.
+/// A builder for the placement transaction.
 struct Begins<'a> {
     view: &'a View,
     now_ms: u64,
-    /// What must be as it was, each key once.
+    /// The expected modification revision of each key.
     same: BTreeMap<String, i64>,
     changes: Vec<Change>,
     events: Vec<Event>,
@@ -212,7 +213,7 @@ impl<'a> Begins<'a> {
         Begins { view, now_ms, same, changes: Vec::new(), events: Vec::new() }
     }
 
-    /// A task begins at a node.
+    /// Places a task on a node.
     fn task(&mut self, request: &Request, number: u32, node: &str, holds: &Holds) {
         let Request { job, queue, priority, run_ms, .. } = request;
         let (Some(offer), Some(known)) = (self.view.offers.get(node), self.view.jobs.get(job))
@@ -237,7 +238,7 @@ impl<'a> Begins<'a> {
             version: known.record.rollout.version,
             more: MoreHeld::of(holds),
         };
-        // With the agent's session the place ends.
+        // The grant expires with the agent's session.
         let place = keys::grant(node, job, number);
         self.changes.push(Change::Put(place, encode(&grant), offer.session));
         self.changes.push(Change::Put(key, encode(&record), 0));
@@ -246,7 +247,7 @@ impl<'a> Begins<'a> {
         self.events.push(Event::Placed { job, task: number, node, more, near });
     }
 
-    /// A program that is no job gets what it asks for.
+    /// Reserves resources for a program that is not a job.
     fn grant(&mut self, id: &str, node: &str, holds: &Holds) {
         let (Some(offer), Some(ask)) = (self.view.offers.get(node), self.view.asks.get(id)) else {
             return;
@@ -262,14 +263,15 @@ impl<'a> Begins<'a> {
             queue,
             since_ms: self.now_ms,
         };
-        // Another user's session may not be named here: the ask ends with it, and then this.
+        // Another user's session cannot be named here. The request expires with that session, and
+        // `returned` then deletes this key.
         self.changes.push(Change::Put(keys::held(id), encode(&held), 0));
         let (node, more) = (node.to_owned(), MoreHeld::of(holds));
         self.events.push(Event::Granted { owner, node, more });
     }
 }
 
-/// The oldest of those that have ended, if there are too many.
+/// Deletes the oldest finished jobs beyond the retention limit.
 fn forgotten(view: &View) -> Vec<Step> {
     if view.jobs.len() <= ENDED_MAX {
         return Vec::new();

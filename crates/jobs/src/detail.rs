@@ -1,30 +1,30 @@
-//! One job as people see it, with each of its tasks.
+//! The user-facing status of one job and its tasks.
 
 use crate::work::run_name;
 use crate::{End, Job, JobRecord, Rollout, TaskState, View};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// Tasks of one job that are told of.
+/// Maximum number of tasks listed.
 const TASKS_MAX: u32 = 1_000;
 
 /// A job and its tasks.
 #[derive(Serialize, Clone, PartialEq, Debug)]
 pub struct Detail {
-    /// What was asked for, without the values of its environment.
+    /// The job spec, without its environment variables.
     pub job: Job,
-    /// In a word.
+    /// A one-word status.
     pub state: &'static str,
     /// When it was submitted, Unix time, ms.
     pub submitted_ms: u64,
-    /// Of a service.
+    /// The rollout state, for a service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollout: Option<Rollout>,
-    /// By their numbers.
+    /// The tasks, ordered by number.
     pub tasks: Vec<TaskDetail>,
-    /// Why some wait; empty: none does.
+    /// The reason tasks are pending; empty if none is.
     pub why: String,
-    /// Requests that balancers have open at a service, if one tells.
+    /// The service's in-flight requests, if any balancer reports.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub open_requests: Option<f64>,
 }
@@ -32,35 +32,35 @@ pub struct Detail {
 /// A task.
 #[derive(Serialize, Clone, PartialEq, Eq, Debug)]
 pub struct TaskDetail {
-    /// How it is, in words.
+    /// A human-readable status.
     pub words: String,
-    /// Since when its checks pass, Unix time, ms.
+    /// The time its health checks began to pass, Unix time, ms.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub healthy_ms: Option<u64>,
-    /// Why its checks fail, if they do.
+    /// The reason its health checks fail, if they do.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub unwell: String,
-    /// What it wrote to its standard error before it failed.
+    /// The tail of its stderr, if it failed.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub last_words: String,
-    /// Earlier runs, the latest last.
+    /// Earlier runs, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub before: Vec<Ended>,
 }
 
-/// A run that ended.
+/// A finished run.
 #[derive(Serialize, Clone, PartialEq, Eq, Debug)]
 pub struct Ended {
-    /// Where.
+    /// The node it ran on.
     pub node: String,
-    /// When, Unix time, ms.
+    /// The end time, Unix time, ms.
     pub at_ms: u64,
-    /// How.
+    /// A human-readable outcome.
     pub words: String,
 }
 
 impl View {
-    /// How a task is, in words.
+    /// Returns a task's human-readable status.
     pub fn words_of(&self, job: &JobRecord, number: u32, now_ms: u64) -> String {
         let ago = |ms: u64| format!("{} s", now_ms.saturating_sub(ms) / 1_000);
         let task = self.task(&job.job.name, number);
@@ -84,7 +84,7 @@ impl View {
         }
     }
 
-    /// What a task wrote to its standard error before it failed; empty: it did not fail.
+    /// Returns the tail of a failed task's stderr, or an empty string if it did not fail.
     pub fn last_words(&self, job: &str, number: u32) -> &str {
         let Some(task) = self.task(job, number) else { return "" };
         match (&task.state, &task.again) {
@@ -94,11 +94,11 @@ impl View {
         }
     }
 
-    /// Where the output of a task's latest run is: the node's address, and the name of the run.
+    /// Returns the node address and run name that locate the output of a task's latest run.
     pub fn output_of(&self, job: &str, number: u32) -> Option<(String, String)> {
         let task = self.task(job, number)?;
         let (address, token) = match &task.state {
-            // One that never began has written nothing.
+            // A run that never started has no output.
             TaskState::Ended { end: End::NotStarted { .. }, .. } => return None,
             TaskState::Running { address, token, .. } | TaskState::Ended { address, token, .. } => {
                 (address, token)
@@ -110,7 +110,7 @@ impl View {
         (!address.is_empty()).then(|| (address.clone(), run_name(job, number, *token)))
     }
 
-    /// All that people ask about a job.
+    /// Returns the detailed status of a job.
     pub fn detail(&self, name: &str, now_ms: u64) -> Option<Detail> {
         let known = self.jobs.get(name)?;
         let record = &known.record;

@@ -1,5 +1,5 @@
-//! Nodes that are to be empty: nothing new begins there, services go elsewhere first and end then, and
-//! jobs run to their end.
+//! Node drains. A draining node gets no new tasks, its service instances stop once their
+//! replacements run, and its batch tasks run to completion.
 
 use crate::decide::{Step, leaves};
 use crate::records::encode;
@@ -9,33 +9,34 @@ use serde::{Deserialize, Serialize};
 use synod_client::Change;
 use synod_schedule::{Constraint, Request, State, Test, Why, plan, why};
 
-/// Named instead of a job for which a task makes room. Older releases know no other reason.
+/// The pseudo job name that marks a preemption as a drain. Older releases know no other stop
+/// reason.
 pub(crate) const DRAINED: &str = "~drain";
-/// The attribute that such a node has, beside those that it offers.
+/// The attribute added to a draining node's offer.
 const ATTRIBUTE: (&str, &str) = ("drained", "yes");
 
-/// A node is to be empty.
+/// A request to drain a node.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Drain {
-    /// Since when, Unix time, ms.
+    /// The start of the drain, Unix time, ms.
     pub since_ms: u64,
-    /// Jobs do not run to their end, either: their tasks begin anew elsewhere.
+    /// Whether to also preempt batch tasks, which then restart elsewhere.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub now: bool,
 }
 
-/// What nodes that are to be empty have, as the scheduler knows it.
+/// Returns the attribute that marks a draining node.
 pub(crate) fn attribute() -> (String, String) {
     (ATTRIBUTE.0.into(), ATTRIBUTE.1.into())
 }
 
-/// What keeps a task from these nodes.
+/// Returns the constraint that excludes draining nodes.
 pub(crate) fn elsewhere() -> Constraint {
     let (attribute, value) = attribute();
     Constraint { attribute, test: Test::IsNot, value }
 }
 
-/// The tasks of jobs that are not to run to their end there.
+/// Preempts batch tasks on nodes drained with `now`.
 pub(crate) fn steps(view: &View) -> Vec<Step> {
     let hurries = |node: &str| view.drains.get(node).is_some_and(|drain| drain.now);
     let batch = |job: &str| view.jobs.get(job).is_some_and(|known| !known.record.job.stays);
@@ -94,7 +95,7 @@ impl View {
         why(&state, &request)
     }
 
-    /// What still runs on a node: tasks by job and number, and what programs have there without a job.
+    /// Lists what still runs on a node: tasks as `job/number`, and reservations by owner.
     pub fn left_on(&self, node: &str) -> Vec<String> {
         let tasks = self.grants.keys().filter(|(at, ..)| at == node);
         let tasks = tasks.map(|(_, job, task)| format!("{job}/{task}"));
@@ -104,7 +105,7 @@ impl View {
 }
 
 impl Jobs {
-    /// Has a node be empty, or take tasks again.
+    /// Starts draining a node, or with `None` makes it schedulable again.
     pub async fn drain(&self, node: &str, drain: Option<Drain>) -> Result<(), Refused> {
         let view = self.view().await?;
         let known =

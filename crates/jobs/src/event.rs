@@ -1,188 +1,188 @@
-//! What was decided, and why.
+//! Log events that record each decision and its reason.
 
 use crate::drain::DRAINED;
 use crate::{End, Failed, Leave, MoreHeld};
 use std::fmt;
 
-/// A decision of the scheduler, or something that an agent saw.
+/// A scheduler decision or an agent's observation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
-    /// A task got a place.
+    /// A task was placed.
     Placed {
-        /// Its job.
+        /// The job name.
         job: String,
-        /// Its number.
+        /// The task number.
         task: u32,
-        /// Where.
+        /// The node.
         node: String,
-        /// What it has there beside cores and memory.
+        /// Resources allocated besides cores and memory.
         more: MoreHeld,
-        /// The nodes that have its data.
+        /// The nodes that hold the task's data.
         near: Vec<String>,
     },
     /// A task's node was lost.
     Lost {
-        /// Its job.
+        /// The job name.
         job: String,
-        /// Its number.
+        /// The task number.
         task: u32,
         /// The node.
         node: String,
-        /// Whether it runs again.
+        /// Whether the task is rescheduled.
         again: bool,
     },
-    /// A task is asked to end.
+    /// A task was asked to stop.
     Leaves {
-        /// Its job.
+        /// The job name.
         job: String,
-        /// Its number.
+        /// The task number.
         task: u32,
-        /// Where it runs.
+        /// The node.
         node: String,
-        /// Why.
+        /// The reason.
         why: Leave,
     },
-    /// A program that is no job got resources.
+    /// Resources were reserved for a program that is not a job.
     Granted {
-        /// Who it is.
+        /// The reservation's owner.
         owner: String,
-        /// Where.
+        /// The node.
         node: String,
-        /// What it has there beside cores and memory.
+        /// Resources allocated besides cores and memory.
         more: MoreHeld,
     },
-    /// The session of such a program has ended, or has asked no more: others can have it.
+    /// A reservation was freed because its owner released it or lost its session.
     Returned {
-        /// Who it was.
+        /// The former owner.
         owner: String,
-        /// Where.
+        /// The node.
         node: String,
     },
-    /// A job that ended long ago is forgotten: there are too many.
+    /// A finished job was deleted to stay within the retention limit.
     Forgotten {
-        /// The job.
+        /// The job name.
         job: String,
     },
-    /// An instance of a service makes room for one of another version.
+    /// A service instance is being replaced by another version.
     Replaced {
-        /// The service's job.
+        /// The service name.
         job: String,
         /// The instance's number.
         task: u32,
-        /// Where it runs.
+        /// The node.
         node: String,
-        /// The version that takes its place.
+        /// The replacing version.
         version: u64,
     },
-    /// An instance of a service is to end: others serve, and its node is to be empty.
+    /// A service instance is being moved off a draining node.
     Moved {
-        /// The service's job.
+        /// The service name.
         job: String,
         /// The instance's number.
         task: u32,
-        /// Where it runs.
+        /// The node.
         node: String,
     },
-    /// A service has more or fewer instances from now on, by its load.
+    /// The autoscaler changed a service's instance count.
     Resized {
-        /// The service's job.
+        /// The service name.
         job: String,
-        /// So many it had.
+        /// The old count.
         from: u32,
-        /// So many it is to have.
+        /// The new count.
         to: u32,
-        /// What asks for the most.
+        /// The signal that required the most instances.
         by: SizedBy,
     },
-    /// A service is too slow, and more instances have not changed that: it gets no more.
+    /// Scaling up did not improve a service's latency, so the autoscaler stops adding instances.
     GrewInVain {
-        /// The service's job.
+        /// The service name.
         job: String,
-        /// So many it has.
+        /// The current instance count.
         count: u32,
     },
-    /// A service has enough instances without this one.
+    /// A surplus service instance is being stopped.
     Surplus {
-        /// The service's job.
+        /// The service name.
         job: String,
         /// The instance's number.
         task: u32,
-        /// Where it runs.
+        /// The node.
         node: String,
     },
-    /// All instances of a service run its version, and are well.
+    /// A rollout finished: all instances run the new version and are healthy.
     Updated {
-        /// The service's job.
+        /// The service name.
         job: String,
         /// The version.
         version: u64,
     },
-    /// A version of a service is a bad one, and the one before returns.
+    /// A service is rolling back from a failed version.
     Returns {
-        /// The service's job.
+        /// The service name.
         job: String,
-        /// The version that returns.
+        /// The version being restored.
         to: u64,
-        /// What was wrong.
+        /// The failure.
         failed: Failed,
     },
-    /// A task began.
+    /// A task started.
     Began {
-        /// Its job.
+        /// The job name.
         job: String,
-        /// Its number.
+        /// The task number.
         task: u32,
-        /// Where.
+        /// The node.
         node: String,
     },
-    /// An agent goes on with a task that an earlier one has begun.
+    /// An agent adopted a task started by a previous agent.
     Adopted {
-        /// Its job.
+        /// The job name.
         job: String,
-        /// Its number.
+        /// The task number.
         task: u32,
-        /// Where.
+        /// The node.
         node: String,
     },
-    /// An agent has found a task of an earlier one, whose place was lost meanwhile.
+    /// An agent found a previous agent's task whose grant has expired.
     Outlived {
-        /// Its job.
+        /// The job name.
         job: String,
-        /// Its number.
+        /// The task number.
         task: u32,
-        /// Where.
+        /// The node.
         node: String,
     },
     /// A task's run ended.
     Ended {
-        /// Its job.
+        /// The job name.
         job: String,
-        /// Its number.
+        /// The task number.
         task: u32,
-        /// Where.
+        /// The node.
         node: String,
-        /// How.
+        /// The outcome.
         end: End,
     },
 }
 
-/// What the size of a service follows.
+/// The signal behind an autoscaling decision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SizedBy {
-    /// Its open requests.
+    /// In-flight requests.
     Requests {
-        /// At all balancers.
+        /// The total over all balancers.
         open: u64,
-        /// So many one instance is to have.
+        /// The target per instance.
         each: u32,
     },
-    /// Its query, which asks for so many instances.
+    /// A custom query, with the instance count it requires.
     Query(u32),
-    /// Its latency.
+    /// Response latency.
     Latency {
         /// The 95th percentile, ms.
         ms: u64,
-        /// What that is to be at most.
+        /// The target for the 95th percentile, ms.
         target_ms: u32,
     },
 }
@@ -224,7 +224,7 @@ impl Event {
         }
     }
 
-    /// Job, task and node that it is about.
+    /// Returns the job, task and node that the event concerns.
     fn about(&self) -> (Option<&str>, Option<u32>, Option<&str>) {
         match self {
             Event::Placed { job, task, node, .. }
@@ -246,7 +246,7 @@ impl Event {
         }
     }
 
-    /// Writes it to the log.
+    /// Logs the event.
     pub(crate) fn tell(&self) {
         let (job, task, node) = self.about();
         let event = self;
@@ -254,7 +254,7 @@ impl Event {
     }
 }
 
-/// What was given out one by one, for a sentence.
+/// Formats the allocated GPUs and ports for a log message.
 fn exactly(more: &MoreHeld) -> String {
     let gpus = more.gpus.iter().map(|part| format!("GPU {}", part.id));
     let ports = more.ports.iter().map(|port| format!("port {port}"));

@@ -1,4 +1,4 @@
-//! What becomes of a task when a run of it is over: a function of what its agent saw.
+//! Computes a task's next state after a run ends, from what its agent observed.
 
 use crate::{Again, Attempt, End, Leave, TaskRecord, TaskState};
 
@@ -18,48 +18,48 @@ fn shortened(error: String) -> String {
     format!("{}{ELLIPSIS}{}", &error[..head], &error[tail..])
 }
 
-/// How a run came out.
+/// The outcome of a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Run {
-    /// It ended.
+    /// The run ended.
     Ended {
         end: End,
-        /// The last of what it wrote to its standard error.
+        /// The tail of its stderr.
         stderr: String,
     },
-    /// Its keeper ended it, because its agent did not say in time that it may go on: the node
-    /// stood still, or had too much to do.
+    /// The keeper killed the task because the agent, stalled or overloaded, did not extend its
+    /// deadline.
     Paused {
-        /// Whether the task had begun.
+        /// Whether the task had started.
         began: bool,
     },
 }
 
-/// Where and when it ran.
+/// The location and time of a run.
 #[derive(Clone, Debug)]
 pub(crate) struct Ran {
     pub node: String,
-    /// The node's pages.
+    /// The node's HTTP address.
     pub address: String,
     /// The grant's create revision.
     pub token: i64,
-    /// Since when it had its place.
+    /// The time of placement.
     pub since_ms: u64,
     pub at_ms: u64,
-    /// Of a service.
+    /// The service version.
     pub version: u64,
 }
 
-/// What its job says of further runs.
+/// A job's restart policy.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reruns {
-    /// How often it runs again when its node was lost.
+    /// Maximum reruns after node loss.
     pub lost: u32,
-    /// It runs again after any end.
+    /// Whether the job is a service, which restarts after any exit.
     pub stays: bool,
 }
 
-/// What is written of a task after a run. The reason is the record's last.
+/// Returns the reason a run ended and the task's new record.
 pub(crate) fn after(
     run: Run,
     asked: Option<Leave>,
@@ -91,7 +91,7 @@ pub(crate) fn after(
             return (end, record);
         }
         (None, Run::Ended { end, stderr }) => (end, stderr),
-        // Who forbids a second run of what had begun gets none.
+        // With `reruns = 0`, never restart a task that has started.
         (None, Run::Paused { began: true }) if reruns.lost == 0 && !reruns.stays => {
             (End::NodeLost, String::new())
         }

@@ -1,6 +1,8 @@
-//! Whole clusters of jobs under faults, from a seed: agents, programs and schedulers hang, die,
-//! are cut off and return, agents restart and adopt what runs, and transactions come late or never. What is checked is what runs:
-//! nothing of a machine, and no licence, is in use twice. No task ends for good but by itself.
+//! Seeded fault simulation of a whole cluster. Agents, programs and schedulers hang, die, get
+//! partitioned and recover; agents restart and adopt tasks; transactions are delayed or dropped.
+//!
+//! Checks that no machine resource or licence is used twice, and that no task ends permanently
+//! unless it exits.
 
 use crate::decide::decide;
 use crate::fate::{self, Ran, Reruns, Run};
@@ -18,9 +20,9 @@ use synod_base::Rng;
 use synod_client::{Change, Condition};
 use synod_schedule::{Amounts, Ask, Gpu, Holds, Needs, WHOLE};
 
-/// For how long the cluster keeps a session that it hears nothing of.
+/// The session TTL.
 const TTL: u64 = 12;
-/// Work that relies on a session is killed so long after its last renewal.
+/// Work bound to a session is killed this long after the last renewal.
 const KILLED: u64 = 10;
 const CORES: u64 = 4_000;
 const GPUS: u64 = 2;
@@ -28,32 +30,32 @@ const LICENCES: u64 = 2;
 /// The machine of each node.
 const MACHINES: [&str; 4] = ["m0", "m0", "m1", "m2"];
 const PROGRAMS: usize = 3;
-/// Jobs that have not ended.
+/// Maximum number of unfinished jobs.
 const JOBS_MAX: usize = 10;
 
-/// A bug that is planted to see that the check can fail.
+/// A bug injected to prove that the check can fail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Bug {
-    /// Places are given out also by what was known before others were.
+    /// Placements from a stale snapshot are accepted.
     OldStates,
-    /// Work goes on for a while when its session is over.
+    /// Work outlives its session.
     OutlivesSession,
-    /// What a program holds is given to others as soon as it is late.
+    /// A program's reservation is freed as soon as a renewal is late.
     GivenTooEarly,
-    /// A task that its keeper ended, since its node stood still, has ended for good.
+    /// A task killed because its node stalled is never rerun.
     EndsWithPause,
-    /// An agent that restarts goes on with all that runs, without a look at the grants.
+    /// A restarted agent adopts all tasks without checking their grants.
     AdoptsBlindly,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Health {
     Well,
-    /// Nobody hears of it, and it hears of nothing; what it has started goes on.
+    /// The process is unresponsive, but its tasks keep running.
     Hangs,
-    /// It has ended; what it has started goes on, and the next agent finds that.
+    /// The process has exited; its tasks keep running for the next agent to adopt.
     Away,
-    /// It has ended, and so has all that it had started.
+    /// The process and all its tasks have exited.
     Dead,
 }
 
@@ -61,40 +63,40 @@ enum Health {
 struct Process {
     health: Health,
     session: i64,
-    /// When it renewed its session last.
+    /// The time of the last session renewal.
     renewed: u64,
-    /// What it uses, and until when unless the session is renewed.
+    /// Resources in use, each with its kill deadline.
     uses: BTreeMap<String, (Use, u64)>,
-    /// What it has begun.
+    /// The runs it has started.
     begun: BTreeSet<String>,
-    /// How runs ended that have.
+    /// The outcomes of finished runs.
     over: BTreeMap<String, Run>,
 }
 
 struct Use {
     machine: &'static str,
     holds: Holds,
-    /// Job and number, of a task.
+    /// The job and task number, if used by a task.
     task: Option<(String, u32)>,
 }
 
 struct World {
     keys: Keys,
     now: u64,
-    /// When each was renewed last.
+    /// The last renewal time of each session.
     sessions: BTreeMap<i64, u64>,
     latest: i64,
     /// The nodes' agents, then the programs.
     processes: Vec<Process>,
-    /// On their way.
+    /// In-flight transactions.
     writes: Vec<(Vec<Condition>, Vec<Change>)>,
     view: Rc<View>,
-    /// What some know, who have not heard more.
+    /// A stale snapshot, as seen by lagging processes.
     old: Rc<View>,
     bug: Option<Bug>,
-    /// How often something was in use.
+    /// The number of resource uses checked.
     used: u64,
-    /// Tasks that ran on under another agent.
+    /// The number of tasks adopted.
     adopted: u64,
 }
 
@@ -122,7 +124,7 @@ impl World {
         world
     }
 
-    /// A process opens a session, and a node's agent offers what its machine has.
+    /// Opens a session for a process and, for an agent, publishes its offer.
     fn begin(&mut self, number: usize) -> Process {
         self.latest += 1;
         let session = self.latest;
@@ -178,7 +180,7 @@ impl World {
         self.keys.put(keys::job(&name), encode(&record), 0);
     }
 
-    /// One of them changes for the worse, or is well again.
+    /// Injects a fault into a random process, or recovers it.
     fn fault(&mut self, rng: &mut Rng) {
         let number = rng.below(self.processes.len() as u64) as usize;
         let ended = if number < MACHINES.len() { Health::Away } else { Health::Dead };
@@ -186,7 +188,7 @@ impl World {
         let health = all[rng.below(all.len() as u64) as usize];
         let process = &mut self.processes[number];
         match (process.health, health) {
-            // Another process, which knows nothing of the first.
+            // A fresh process with no memory of the old one.
             (Health::Dead, Health::Well) => self.processes[number] = self.begin(number),
             (Health::Away, Health::Well) => self.restart(number, rng),
             (Health::Dead, _) | (Health::Away, Health::Hangs) => {}
@@ -198,7 +200,7 @@ impl World {
         }
     }
 
-    /// The next agent finds what runs, takes over its grants as it has read them, and ends the rest.
+    /// Restarts an agent, which takes over the grants it read and stops the other tasks.
     fn restart(&mut self, node: usize, rng: &mut Rng) {
         let next = self.begin(node);
         let Process { uses, begun, over, session: earlier, .. } =
@@ -206,7 +208,7 @@ impl World {
         let (name, session) = (node.to_string(), self.processes[node].session);
         let read = self.keys.entries.clone();
         if rng.below(3) == 0 {
-            // It is slow.
+            // The old session expires between the read and the takeover.
             self.keys.end(earlier);
         }
         let mut granted = BTreeSet::new();
@@ -224,7 +226,7 @@ impl World {
         (agent.begun, agent.over) = (begun, over);
     }
 
-    /// Sessions are renewed or end; work is killed before its session can have ended.
+    /// Renews or expires sessions, and kills work before its session can expire.
     fn tick(&mut self) {
         self.now += 1;
         let now = self.now;
@@ -238,7 +240,7 @@ impl World {
             if process.health == Health::Well {
                 match self.sessions.get_mut(&process.session) {
                     Some(renewed) => (*renewed, process.renewed) = (now, now),
-                    // It ends all that it has begun, and begins anew.
+                    // The session expired: stop everything and start over.
                     None => self.processes[number] = self.begin(number),
                 }
             }
@@ -268,7 +270,7 @@ impl World {
                 let task = Some((job.clone(), *task));
                 agent.uses.insert(run, (Use { machine: MACHINES[node], holds, task }, until));
             } else if !agent.uses.contains_key(&run) {
-                // It has ended already; the write may have been lost, or the agent stood still.
+                // The run already ended: the write may have been lost, or the agent stalled.
                 let paused = match self.bug == Some(Bug::EndsWithPause) {
                     true => failed(),
                     false => Run::Paused { began: true },
@@ -298,7 +300,7 @@ impl World {
                 let gone = vec![Change::Delete(keys::ask(&id)), Change::Delete(keys::held(&id))];
                 assert!(self.keys.write(&[], gone));
             }
-            // What it has let go may be in what it knows yet.
+            // The snapshot may still show a reservation that the program released.
             Some(held) if !program.begun.contains(&id) && program.uses.is_empty() => {
                 let machine = MACHINES[held.record.node.parse::<usize>().expect("a number")];
                 let used = Use { machine, holds: held.record.holds.clone(), task: None };
@@ -318,7 +320,7 @@ impl World {
         }
     }
 
-    /// Somebody who thinks that he holds the office decides, by what he knows.
+    /// Runs a scheduler that believes it is the leader, possibly on a stale snapshot.
     fn schedules(&mut self, rng: &mut Rng) {
         let known = if rng.below(3) == 0 { self.old.clone() } else { self.view.clone() };
         for mut step in decide(&known, self.now) {
@@ -339,7 +341,7 @@ impl World {
         }
     }
 
-    /// Some of what is on its way arrives, in any order, and some never does.
+    /// Delivers some in-flight transactions in random order, and drops others.
     fn arrives(&mut self, rng: &mut Rng) {
         while !self.writes.is_empty() && rng.below(5) > 0 {
             let next = rng.below(self.writes.len() as u64) as usize;
@@ -350,7 +352,7 @@ impl World {
         }
     }
 
-    /// What has ended is forgotten, so that a look at all keys stays short.
+    /// Deletes finished jobs to keep full scans cheap.
     fn forget(&mut self) {
         let view = self.view.clone();
         for (name, known) in view.jobs.iter().filter(|(_, known)| view.has_ended(&known.record)) {
@@ -359,7 +361,7 @@ impl World {
         }
     }
 
-    /// Nothing is in use twice, and what has ended has ended by itself.
+    /// Checks that nothing is used twice and that every finished task succeeded.
     fn check(&mut self) -> Result<(), String> {
         for ((job, task), known) in &self.view.tasks {
             if let TaskState::Ended { end, .. } = &known.record.state
@@ -406,7 +408,7 @@ fn failed() -> Run {
     Run::Ended { end: End::NotStarted { error: "late".into() }, stderr: String::new() }
 }
 
-/// An agent writes what became of a task, if it still has the grant.
+/// Builds an agent's transaction that records a run's end if the grant still exists.
 fn ended(
     node: &str,
     job: &str,
@@ -423,7 +425,7 @@ fn ended(
     (vec![Condition::Created(key.clone(), token)], vec![put, Change::Delete(key)])
 }
 
-/// A life of a cluster; how often something was in use, and how many tasks were adopted.
+/// Simulates one cluster. Returns the numbers of resource uses and adopted tasks.
 fn live(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
     let (rng, mut world) = (&mut Rng::new(seed), World::new(bug));
     for _ in 0..200 {

@@ -1,5 +1,5 @@
-//! Control groups: limits for all that a task starts, and its end in one piece. Where the
-//! machine allows none, a task's processes are found by who started them.
+//! Cgroups, used to limit and kill all of a task's processes together. Without cgroups, a task's
+//! processes are found by ancestry.
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeSet;
@@ -10,25 +10,25 @@ use std::time::{Duration, Instant};
 use synod_base::hash64;
 use synod_schedule::memory_high;
 
-/// Processes and threads of one task.
+/// Maximum processes and threads per task.
 const PROCESSES_MAX: u64 = 4_096;
-/// How long the system may take to end a group that was killed.
+/// Timeout for a killed cgroup to become empty.
 const ENDS_WITHIN: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_millis(2);
 
-/// What holds a task to its limits.
+/// The mechanism that enforces a task's limits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Level {
-    /// Version 2 of the system's control groups.
+    /// Cgroup v2.
     Groups2,
-    /// Version 1.
+    /// Cgroup v1.
     Groups1,
-    /// Nothing limits all of its processes together.
+    /// No cgroups, so no limit covers all of a task's processes.
     Processes,
 }
 
 impl Level {
-    /// Its name, as the nodes' attribute `limits` has it.
+    /// Returns the value of the node attribute `limits`.
     pub fn name(self) -> &'static str {
         match self {
             Level::Groups2 => "cgroup2",
@@ -37,7 +37,7 @@ impl Level {
         }
     }
 
-    /// What it means for those who run jobs.
+    /// Returns a description for users.
     pub fn meaning(self) -> &'static str {
         match self {
             Level::Groups2 | Level::Groups1 => {
@@ -51,33 +51,33 @@ impl Level {
     }
 }
 
-/// Where the groups of a node's tasks are made.
+/// The parent cgroup of a node's tasks.
 #[derive(Debug)]
 pub struct Groups {
     level: Level,
-    /// One folder, or one for each of version 1's hierarchies.
+    /// One directory for v2, or one per hierarchy for v1.
     folders: Vec<PathBuf>,
-    /// What this process itself is limited to, bytes.
+    /// This process's own memory limit, bytes.
     memory_limit: Option<u64>,
 }
 
-/// What a task may use.
+/// A task's resource limits.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Its share when others want cores, too; thousandths.
+    /// The CPU weight under contention, in millicores.
     pub cores_milli: u64,
-    /// What it asked for, bytes.
+    /// Requested memory, bytes.
     pub memory: u64,
-    /// At how many bytes it is ended.
+    /// The hard memory limit, bytes.
     pub memory_max: u64,
 }
 
-/// In version 2, the group of the node's own process, beside that of its tasks.
+/// The v2 cgroup of the node's own process, a sibling of its tasks' parent cgroup.
 const SERVER: &str = "synod-server";
-/// Version 1's hierarchies that are used.
+/// The controllers in use.
 const CONTROLLERS: [&str; 3] = ["memory", "cpu", "pids"];
 
-/// The group that this process is in, of the hierarchy with this controller (none: version 2).
+/// Returns this process's cgroup directory for a v1 controller, or for v2 if `None`.
 fn own_folder(controller: Option<&str>) -> Option<PathBuf> {
     let mounts = std::fs::read_to_string("/proc/self/mounts").ok()?;
     let mount = mounts.lines().find_map(|line| {
@@ -100,7 +100,7 @@ fn own_folder(controller: Option<&str>) -> Option<PathBuf> {
         found.then_some(group)
     })?;
     let folder = Path::new(mount).join(group.trim_start_matches('/'));
-    // In a container the path may be one of the world outside.
+    // Inside a container, the path may be relative to the host's root.
     Some(if folder.exists() { folder } else { mount.into() })
 }
 
@@ -115,11 +115,11 @@ fn write(folder: &Path, file: &str, value: impl ToString) -> io::Result<()> {
 }
 
 impl Groups {
-    /// Finds out what the machine allows, and makes the node's own groups. Nodes of other
-    /// clusters may have its name; nobody else has its folder.
+    /// Detects cgroup support and creates the node's parent cgroup. Its name derives from `folder`,
+    /// because node names can repeat across clusters.
     pub fn prepare(folder: &Path) -> Groups {
         let name = format!("synod-jobs-{:016x}", hash64(&[folder.as_os_str().as_bytes()]));
-        // After a reload it is in a group of its own already, and systemd may start it there.
+        // The process is already in `SERVER` after a reload, or if systemd started it there.
         let own = own_folder(None).map(|own| match own.parent() {
             Some(above) if own.ends_with(SERVER) => above.to_owned(),
             _ => own,
@@ -134,7 +134,7 @@ impl Groups {
         let folder = |own: Option<PathBuf>| {
             let folder = own?.join(&name);
             std::fs::create_dir_all(&folder).ok()?;
-            // A folder of a file system that is mounted read-only may be there.
+            // On a read-only mount, the directory may exist without being a cgroup.
             folder.join("cgroup.procs").exists().then_some(folder)
         };
         let folders: Option<Vec<PathBuf>> = own.into_iter().map(folder).collect();
@@ -144,22 +144,22 @@ impl Groups {
         }
     }
 
-    /// What holds tasks to their limits.
+    /// Returns the enforcement mechanism.
     pub fn level(&self) -> Level {
         self.level
     }
 
-    /// The name of the folder that has all of them, if there is one.
+    /// Returns the name of the parent cgroup, if there is one.
     pub fn name(&self) -> Option<String> {
         Some(self.folders.first()?.file_name()?.to_string_lossy().into_owned())
     }
 
-    /// What this process and all that it starts may use, if that is limited; bytes.
+    /// Returns the memory limit of this process and its descendants in bytes, if any.
     pub fn memory_limit(&self) -> Option<u64> {
         self.memory_limit
     }
 
-    /// Makes the group of a task.
+    /// Creates a task's cgroup.
     pub fn make(&self, task: &str, limits: &Limits) -> io::Result<Group> {
         let folders = self.folders.iter().map(|folder| folder.join(task)).collect();
         let group = Group { level: self.level, folders };
@@ -174,7 +174,7 @@ impl Groups {
         Ok(group)
     }
 
-    /// Ends what an earlier process of this node has left behind, but for these tasks.
+    /// Kills the tasks left by a previous process of this node, except those in `stay`.
     pub fn end_left(&self, stay: &BTreeSet<String>) {
         let Some(folder) = self.folders.first() else { return };
         for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
@@ -188,12 +188,12 @@ impl Groups {
 }
 
 impl Drop for Groups {
-    /// They stay as long as a task is in them.
+    /// Removes the parent cgroups, unless a task is still in them.
     fn drop(&mut self) {
         for folder in &self.folders {
             let _ = std::fs::remove_dir(folder);
         }
-        // What starts containers has made such folders for all controllers.
+        // The container runtime creates the same directory under every controller.
         let Some(name) = self.name() else { return };
         let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         for controllers in groups.lines().filter_map(|line| line.split(':').nth(1)) {
@@ -203,19 +203,19 @@ impl Drop for Groups {
     }
 }
 
-/// A folder for tasks' groups below this process's own, if that can have some.
+/// Creates the tasks' parent cgroup below this process's own v2 cgroup, if permitted.
 fn version_2(own: &Path, name: &str) -> io::Result<PathBuf> {
     let has = std::fs::read_to_string(own.join("cgroup.controllers"))?;
     if !CONTROLLERS.iter().all(|wanted| has.split_whitespace().any(|c| c == *wanted)) {
         return Err(io::ErrorKind::Unsupported.into());
     }
-    // A group that has limits for those below has no processes itself; but for the root,
-    // which has no file of this name.
+    // A cgroup that enables controllers for its children cannot contain processes. The root, which
+    // has no `cgroup.type`, is exempt.
     if own.join("cgroup.type").exists() {
         let inside = std::fs::read_to_string(own.join("cgroup.procs"))?;
         let me = std::process::id().to_string();
         if inside.lines().any(|pid| pid != me) {
-            // It is not for us to move others.
+            // Never move other processes.
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         let server = own.join(SERVER);
@@ -235,9 +235,9 @@ fn limit_2(folder: &Path, limits: &Limits) -> io::Result<()> {
     if let Some(high) = memory_high(limits.memory, limits.memory_max) {
         write(folder, "memory.high", high)?;
     }
-    // All of a task ends, not the one process that the system picks.
+    // An OOM kill takes the whole task, not just one process.
     write(folder, "memory.oom.group", 1)?;
-    // Memory that went to a disk would not count. (Without swap there is no such file.)
+    // Swapped memory would escape the limit. Without swap, the file does not exist.
     let _ = write(folder, "memory.swap.max", 0);
     write(folder, "cpu.weight", (limits.cores_milli / 10).clamp(1, 10_000))?;
     write(folder, "pids.max", PROCESSES_MAX)
@@ -246,13 +246,13 @@ fn limit_2(folder: &Path, limits: &Limits) -> io::Result<()> {
 fn limit_1(folders: &[PathBuf], limits: &Limits) -> io::Result<()> {
     let [memory, cpu, pids] = folders else { return Ok(()) };
     write(memory, "memory.limit_in_bytes", limits.memory_max)?;
-    // With swap, if that is counted.
+    // Include swap, if swap accounting is on.
     let _ = write(memory, "memory.memsw.limit_in_bytes", limits.memory_max);
     write(cpu, "cpu.shares", (limits.cores_milli * 1_024 / 1_000).clamp(2, 262_144))?;
     write(pids, "pids.max", PROCESSES_MAX)
 }
 
-/// The group of a task, or nothing where there are no groups.
+/// A task's cgroup. Does nothing if cgroups are unavailable.
 #[derive(Debug)]
 pub struct Group {
     level: Level,
@@ -260,19 +260,20 @@ pub struct Group {
 }
 
 impl Group {
-    /// What a process writes `0` to so that it is in the group, with all that it starts.
+    /// Returns the `cgroup.procs` files. A process joins, with its future children, by writing `0`
+    /// to each.
     pub fn entrances(&self) -> Vec<PathBuf> {
         self.folders.iter().map(|folder| folder.join("cgroup.procs")).collect()
     }
 
-    /// Where it is, seen from the groups of this process; empty where there are none.
+    /// Returns the path relative to this process's cgroup; empty without cgroups.
     pub fn path(&self) -> String {
         let names = self.folders.first().into_iter().flat_map(|folder| folder.iter().rev().take(2));
         let names: Vec<_> = names.map(|name| name.to_string_lossy()).collect();
         names.into_iter().rev().collect::<Vec<_>>().join("/")
     }
 
-    /// Whether one of its processes was ended because they had too much memory.
+    /// Returns whether the OOM killer killed a process in this cgroup.
     pub fn was_out_of_memory(&self) -> bool {
         let file = match self.level {
             Level::Groups2 => "memory.events",
@@ -284,17 +285,17 @@ impl Group {
         killed.and_then(|count| count.trim().parse::<u64>().ok()).unwrap_or(0) > 0
     }
 
-    /// Ends all that is in it, and the group.
+    /// Kills all processes in the cgroup and removes it.
     pub fn end(self) {
         let Some(folder) = self.folders.first() else { return };
         if let [_, _, pids] = &self.folders[..] {
-            // From now on nobody there starts others.
+            // Prevent further forks.
             let _ = write(pids, "pids.max", 0);
         }
         let late = Instant::now() + ENDS_WITHIN;
         loop {
-            // Where the system cannot do it at once, nothing escapes either: who starts others
-            // between a look and its end is found by the next look.
+            // Without `cgroup.kill`, kill processes one by one. The next pass catches any child
+            // forked in between.
             if write(folder, "cgroup.kill", 1).is_err() {
                 let inside = std::fs::read_to_string(folder.join("cgroup.procs"));
                 for pid in inside.unwrap_or_default().lines() {
@@ -303,7 +304,7 @@ impl Group {
                     }
                 }
             }
-            // A group with a process in it stays.
+            // Removal fails while a process remains.
             let left = self.folders.iter().filter(|folder| {
                 let removed = std::fs::remove_dir(folder);
                 removed.is_err_and(|e| e.kind() != io::ErrorKind::NotFound)

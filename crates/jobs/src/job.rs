@@ -1,4 +1,4 @@
-//! What a user asks for.
+//! The job spec.
 
 use crate::{Near, Scaling};
 use serde::{Deserialize, Serialize};
@@ -7,79 +7,80 @@ use synod_containers::Resolved;
 use synod_oci::Named;
 use synod_schedule::{Amounts, Constraint, GpuNeed, IMAGES, Needs, Test, Wishes, check_name};
 
-/// Tasks of one job.
+/// Maximum tasks per job.
 pub const TASKS_MAX: u32 = 10_000;
-/// Tasks that begin together: they get their places in one transaction.
+/// Maximum tasks in a gang-scheduled job, which is placed in one transaction.
 pub const TOGETHER_MAX: u32 = 40;
-/// The attribute by which a node says that it keeps services up.
+/// The attribute by which a node advertises support for services.
 pub(crate) const SERVICES: (&str, &str) = ("synod.services", "1");
-/// The longest path of a check, bytes.
+/// Maximum length of a health check path, bytes.
 const CHECK_PATH_MAX: usize = 1_024;
-/// Bytes of a job's command and environment, all words together.
+/// Maximum combined size of a job's command and environment, bytes.
 const WORDS_MAX: usize = 256 << 10;
 
 /// A job: a command that runs as one task or as many.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
 pub struct Job {
-    /// By which it is found.
+    /// The job's unique name.
     pub name: String,
-    /// The program and its arguments; no shell reads them.
+    /// The program and its arguments, run without a shell.
     pub command: Vec<String>,
-    /// Variables of its environment.
+    /// Environment variables.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub env: BTreeMap<String, String>,
-    /// How many tasks it has.
+    /// The number of tasks.
     pub count: u32,
-    /// They begin together or not at all.
+    /// Gang scheduling: the tasks start together or not at all.
     pub together: bool,
-    /// What each task needs, thousandths of a core.
+    /// CPU per task, millicores.
     pub cores_milli: u64,
-    /// What each task needs, bytes.
+    /// Memory per task, bytes.
     pub memory: u64,
-    /// At how many bytes a task is ended, if that is more than what it needs.
+    /// The hard memory limit in bytes, if higher than `memory`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_max: Option<u64>,
-    /// 0 to 100: who comes first in a queue.
+    /// The priority within the queue, 0 to 100.
     pub priority: u8,
-    /// Queues share the cluster fairly.
+    /// The fair-share queue.
     pub queue: String,
-    /// A task that runs for longer is ended, s.
+    /// The run time limit per task, s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_s: Option<u64>,
-    /// How often a task runs again when its node was lost.
+    /// Maximum reruns of a task after node loss.
     pub reruns: u32,
-    /// What its nodes must be like.
+    /// Placement constraints on node attributes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub constraints: Vec<Like>,
-    /// What each task needs besides.
+    /// Additional resources per task.
     #[serde(flatten)]
     pub more: More,
-    /// What it would like of its nodes.
+    /// Placement preferences.
     #[serde(default, skip_serializing_if = "is_usual")]
     pub wishes: Wishes,
-    /// Which nodes have the objects that its tasks read.
+    /// The nodes that hold the objects its tasks read.
     #[serde(default, skip_serializing_if = "Near::is_empty")]
     pub near: Near,
-    /// So many of its tasks are not asked to make room.
+    /// The number of tasks protected from preemption.
     #[serde(default, skip_serializing_if = "is_none")]
     pub keeps: u32,
-    /// It stays up: its tasks run again after any end.
+    /// Whether this is a service, whose tasks restart after any exit.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stays: bool,
-    /// Never may two run as the same task: it ends before its node's place can be given to another.
+    /// At-most-once execution: a task is killed before its grant can expire, so it never overlaps
+    /// with its replacement.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub once: bool,
-    /// Of a service with a port: the page by which its health is checked; none: it is enough that the
-    /// first port accepts connections.
+    /// The HTTP health check path of a service with a port. `None` means a TCP check of the first
+    /// port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check_path: Option<String>,
-    /// Of a service: its count follows its load.
+    /// A service's autoscaling policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scaling: Option<Scaling>,
-    /// Variables of its environment whose values are in files of the cluster, by those files' paths.
+    /// Environment variables read from cluster files: variable name to file path.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub env_from: BTreeMap<String, String>,
-    /// The container image that has its program. The command may be empty then.
+    /// The container image. With an image, the command may be empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<Resolved>,
 }
@@ -92,13 +93,13 @@ fn is_none(count: &u32) -> bool {
     *count == 0
 }
 
-/// What a task needs beside cores and memory.
+/// Resources a task needs besides cores and memory.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct More {
     /// Disk space, bytes.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub disk: u64,
-    /// Bandwidth, bits a second.
+    /// Bandwidth, bits per second.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub bandwidth: u64,
     /// GPUs.
@@ -107,7 +108,7 @@ pub struct More {
     /// Ports to listen on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<Port>,
-    /// Licences of the cluster: by name, how many.
+    /// Licence counts by pool name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub licences: BTreeMap<String, u64>,
 }
@@ -119,19 +120,19 @@ pub(crate) fn is_zero(amount: &u64) -> bool {
 /// A port that a task listens on.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Port {
-    /// By which the task is told of it.
+    /// The name, which determines the port's environment variable.
     pub name: String,
-    /// This one; or any.
+    /// A static port number, or `None` for a dynamic port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub number: Option<u16>,
 }
 
-/// What an attribute of a node must be, or must not be.
+/// A constraint on a node attribute.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Like {
     /// The attribute's name.
     pub attribute: String,
-    /// Whether it must have the value or must not.
+    /// Whether the attribute must equal the value or differ from it.
     pub is: bool,
     /// The value.
     pub value: String,
@@ -168,7 +169,7 @@ impl Default for Job {
 }
 
 impl Port {
-    /// The variable of a task's environment that has its number.
+    /// Returns the name of the environment variable that holds the port number.
     pub fn variable(&self) -> String {
         let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
         format!("SYNOD_PORT_{}", self.name.chars().map(plain).collect::<String>())
@@ -176,7 +177,7 @@ impl Port {
 }
 
 impl Job {
-    /// Refuses what cannot be run, in words for who asked for it.
+    /// Validates the job. Errors are user-facing messages.
     pub fn check(&self) -> Result<(), String> {
         check_name("name", &self.name)?;
         check_name("queue", &self.queue)?;
@@ -257,12 +258,12 @@ impl Job {
         self.needs().check()
     }
 
-    /// The same job, as large as this one.
+    /// Returns this job with the count and autoscaling policy of `other`.
     pub fn as_large_as(&self, other: &Job) -> Job {
         Job { count: other.count, scaling: other.scaling.clone(), ..self.clone() }
     }
 
-    /// What each task needs.
+    /// Returns the resources each task needs.
     pub fn needs(&self) -> Needs {
         let More { disk, bandwidth, gpus, ports, licences } = &self.more;
         let (cores, memory) = (self.cores_milli, self.memory);
@@ -274,8 +275,8 @@ impl Job {
         }
     }
 
-    /// As it is kept. Nodes of releases that know no services would run one once: a service asks for an
-    /// attribute that they lack, and so no scheduler gives them any.
+    /// Returns the job in its stored form, with constraints that exclude nodes lacking support for
+    /// services or images. An older node would run a service only once.
     pub(crate) fn to_keep(&self) -> Job {
         let mut job = self.clone();
         for ((name, value), asks) in [(SERVICES, job.stays), (IMAGES, job.image.is_some())] {

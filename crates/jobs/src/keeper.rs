@@ -1,8 +1,9 @@
-//! A task's keeper: a process of its own that starts the task, keeps what it writes, and ends
-//! it with all that it started: when it is told to, and at a deadline that the agent must move on.
+//! The keeper: a per-task shim process that starts the task, captures its output, and kills its
+//! process tree on request or at a deadline that the agent must keep extending.
 //!
-//! It outlives its agent, so it listens on a socket in the task's folder, where the next agent finds it.
-//! Both send lines, each a JSON value. The next agent may be of a later release: words are only added.
+//! A keeper outlives its agent, so it listens on a socket in the task's directory for the next
+//! agent. The protocol is one JSON value per line. The next agent may be a later release, so
+//! messages can only be added.
 
 use crate::End;
 use crate::main_process;
@@ -24,51 +25,51 @@ use tokio::process::{ChildStderr, ChildStdout};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-/// A keeper's name for the system.
+/// The keeper's process name.
 pub(crate) const NAME: &str = "job-keeper";
-/// In a task's folder: where its keeper listens, how the task ended, and where it begins.
+/// Entries in a task's directory: the keeper's socket, its final report, and the working directory.
 pub(crate) const SOCKET: &str = "keeper";
 pub(crate) const LAST_WORD: &str = "ended";
 pub(crate) const WORK: &str = "work";
-/// The last of a task's standard error that its record has, bytes.
+/// The size of the stderr tail kept in a task's record, bytes.
 const STDERR_MAX: usize = 4 << 10;
-/// How long what a task has written is still read when it has ended.
+/// Timeout for draining a task's output after it exits.
 const DRAIN_WITHIN: Duration = Duration::from_secs(1);
-/// A sleep does not see that the machine was suspended: none is longer.
+/// Maximum sleep, since timers do not count time spent in system suspend.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The longest line that is read, bytes: a command and its environment, escaped.
+/// Maximum message size, bytes. Fits an escaped command and environment.
 const LINE_MAX: u64 = 4 << 20;
 
-/// What a keeper is told.
+/// A message from the agent to a keeper.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 #[serde(rename_all = "snake_case")]
 pub enum Word {
-    /// First of all: start this.
+    /// Start the task. Always the first message.
     Start(Order),
-    /// The task may run until then, by [`since_boot_ms`].
+    /// Set the task's deadline, on the [`since_boot_ms`] clock.
     Until(u64),
-    /// Ask the task to end.
+    /// Stop the task gracefully.
     Leave,
 }
 
-/// What a keeper starts.
+/// The launch spec of a task.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Order {
     /// The program and its arguments.
     pub command: Vec<String>,
-    /// Its whole environment.
+    /// The complete environment.
     pub env: BTreeMap<String, String>,
-    /// Where its output is kept; it begins in `work` there.
+    /// The directory for output. The task starts in its `work` subdirectory.
     pub folder: PathBuf,
-    /// What it enters before it begins.
+    /// The `cgroup.procs` files to join before starting.
     pub entrances: Vec<PathBuf>,
-    /// A task that runs for longer is ended, s.
+    /// The run time limit, s.
     pub run_s: Option<u64>,
-    /// Until when it may run if nothing more is heard.
+    /// The initial deadline.
     pub until: u64,
-    /// How long it may run without an agent at most, ms.
+    /// Maximum time to run without an agent, ms.
     pub alone_ms: u64,
-    /// The signal that asks it to end, if that is not TERM.
+    /// The stop signal, if not TERM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_signal: Option<i32>,
     /// If the command is a container runtime: the file to which it writes the ID of the main process.
@@ -76,40 +77,40 @@ pub struct Order {
     pub pid_file: Option<PathBuf>,
 }
 
-/// What a keeper tells.
+/// A message from a keeper to the agent.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 #[serde(rename_all = "snake_case")]
 pub enum Told {
-    /// The task has begun; each agent is told so.
+    /// The task has started. Sent to every agent that connects.
     Began,
-    /// Its output has a gap, for this reason.
+    /// Some output was lost, for this reason.
     Gap(String),
-    /// It has ended, and all that it started.
+    /// The task and all its descendants have exited.
     Ended {
-        /// How.
+        /// The outcome.
         end: End,
-        /// The last of what it wrote to its standard error.
+        /// The tail of its stderr.
         stderr: String,
     },
-    /// Its agent did not say in time that it may go on. It has ended, and all that it started.
+    /// The agent did not extend the deadline in time, so the task and its descendants were killed.
     Alone,
 }
 
-/// Becomes the command, in the groups whose entrances these are. Returns only if it cannot.
+/// Joins the cgroups and execs the command. Returns only on failure.
 pub fn enter(entrances: &[PathBuf], command: &[String]) -> (i32, String) {
     for entrance in entrances {
         if let Err(e) = std::fs::write(entrance, "0") {
             return (NOT_RUNNABLE, format!("cannot enter {}: {e}", entrance.display()));
         }
     }
-    // If the keeper is killed, so is the task. (It may have been, before this.)
+    // Die with the keeper, which may have been killed already.
     let dies = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
     if dies.is_err() || rustix::process::getppid().is_none_or(|parent| parent == Pid::INIT) {
         return (NOT_RUNNABLE, "its keeper has ended".into());
     }
-    // What a task writes for others they may read, though not what its node writes.
+    // Unlike the node's own files, a task's files are world-readable.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
-    // Where memory is short the system ends tasks before servers. A kernel may lack it.
+    // Make the OOM killer prefer tasks to servers. Some kernels lack this file.
     let _ = std::fs::write("/proc/self/oom_score_adj", "500");
     let Some((program, arguments)) = command.split_first() else {
         return (NOT_RUNNABLE, "there is no command".into());
@@ -123,8 +124,8 @@ pub fn enter(entrances: &[PathBuf], command: &[String]) -> (i32, String) {
     (code, format!("cannot run {program}: {e}{hint}"))
 }
 
-/// Runs a keeper until its task has ended. `start` is the command line that calls [`enter`], up
-/// to the entrances.
+/// Runs a keeper until its task has ended. `start` holds the arguments that invoke [`enter`], up to
+/// the cgroup paths.
 pub async fn keep(start: &[String]) -> Result<(), String> {
     let _ = std::ffi::CString::new(NAME).map(|name| rustix::thread::set_name(&name));
     let by_hand = |_| "a keeper is told by an agent what to start".to_owned();
@@ -133,7 +134,7 @@ pub async fn keep(start: &[String]) -> Result<(), String> {
         match agent.next().await {
             Heard::Came => {}
             Heard::Word(Word::Start(order)) => break order,
-            // Its agent has ended before it said anything.
+            // The agent exited before sending `Start`.
             Heard::Word(_) | Heard::Left => return Ok(()),
         }
     };
@@ -141,7 +142,7 @@ pub async fn keep(start: &[String]) -> Result<(), String> {
         end: End::NotStarted { error: e.to_string() },
         stderr: String::new(),
     });
-    // The agent may be away, or the disk full.
+    // Report both ways: the agent may be gone, or the disk full.
     let _ = std::fs::write(order.folder.join(LAST_WORD), line_of(&told));
     agent.tell(&told).await;
     Ok(())
@@ -151,11 +152,11 @@ fn line_of(told: &Told) -> String {
     serde_json::to_string(told).unwrap_or_default() + "\n"
 }
 
-/// The agent that has connected last.
+/// The connection to the current agent.
 struct Agent {
     listener: UnixListener,
     stream: Option<BufReader<UnixStream>>,
-    /// The beginning of a line.
+    /// A partially read line.
     line: Vec<u8>,
 }
 
@@ -166,7 +167,7 @@ enum Heard {
 }
 
 impl Agent {
-    /// The standard input is the socket.
+    /// Uses stdin as the listening socket.
     fn on_stdin() -> io::Result<Agent> {
         let socket = io::stdin().as_fd().try_clone_to_owned()?;
         let listener = std::os::unix::net::UnixListener::from(socket);
@@ -175,9 +176,9 @@ impl Agent {
         Ok(Agent { listener: UnixListener::from_std(listener)?, stream: None, line: Vec::new() })
     }
 
-    /// Nothing is lost if nobody waits for the answer.
+    /// Waits for the next message or connection change. Cancel safe.
     async fn next(&mut self) -> Heard {
-        // A node has one agent at a time: the next one is heard when this one has left.
+        // A node has one agent at a time, so accept only after the current one disconnects.
         while let Some(stream) = &mut self.stream {
             let read = stream.take(LINE_MAX).read_until(b'\n', &mut self.line).await;
             let line = std::mem::take(&mut self.line);
@@ -247,7 +248,7 @@ fn end_of(status: ExitStatus) -> End {
     }
 }
 
-/// Until the task has ended; `None`: it may not run any longer.
+/// Waits for the task to exit. Returns `None` if it may not run any longer.
 async fn wait(
     program: &Program,
     order: &Order,
@@ -264,7 +265,7 @@ async fn wait(
         tokio::select! {
             biased;
             status = program.ended() => {
-                // It has not ended by itself then, and runs again.
+                // If the keeper got SIGTERM, the task did not exit on its own and is rerun.
                 return Ok(Some(late.unwrap_or(end_of(status?))).filter(|_| !terminated));
             }
             heard = agent.next() => match heard {
@@ -285,7 +286,7 @@ async fn wait(
                 program.leave(stop);
             }
             () = tokio::time::sleep(left.min(LOOK_EVERY)) => {
-                // No agent finds it when its node's data are removed.
+                // If the node's data directory was removed, no agent can find this keeper.
                 let is_lost = agent.stream.is_none() && !order.folder.join(SOCKET).exists();
                 if is_lost || until <= since_boot_ms() {
                     return Ok(None);
@@ -295,7 +296,7 @@ async fn wait(
     }
 }
 
-/// Keeps all that comes; gives the last of it.
+/// Copies a pipe to the output files, and returns the tail.
 async fn copy(
     pipe: Option<impl AsyncRead + Unpin>,
     mut writer: Writer,
@@ -305,7 +306,7 @@ async fn copy(
     let (mut bytes, mut tail) = (vec![0; 64 << 10], VecDeque::new());
     let mut failed = false;
     while let Ok(count @ 1..) = pipe.read(&mut bytes).await {
-        // The task goes on with a full disk, and its output has a gap.
+        // A full disk leaves a gap in the output but does not stop the task.
         if let (Err(e), false) = (writer.write(&bytes[..count]), failed) {
             let _ = gap.try_send(e.to_string());
             failed = true;

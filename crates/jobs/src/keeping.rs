@@ -1,4 +1,4 @@
-//! The agent's end of a keeper: one that it starts, or one that an earlier agent has started.
+//! The agent's handle to a keeper, either newly started or adopted.
 
 use crate::keeper::{LAST_WORD, NAME, SOCKET, Told, Word};
 use rustix::io::retry_on_intr;
@@ -14,17 +14,18 @@ use std::process::{Command, Stdio};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-/// A keeper with its task. Both run on when this is dropped.
+/// A handle to a keeper. Dropping it leaves the keeper and its task running.
 pub(crate) struct Keeper {
     pub pid: i32,
     folder: PathBuf,
-    /// `None`: it has ended.
+    /// `None` if the keeper has exited.
     stream: Option<UnixStream>,
-    /// What it has told, and was not looked at.
+    /// Received bytes not yet parsed.
     unread: Vec<u8>,
 }
 
-/// Does something at the socket in a task's folder, whose own path may be too long for an address.
+/// Calls `act` with a short path to the keeper's socket, since the real path may exceed the limit
+/// for socket addresses.
 fn at_socket<T>(folder: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     let folder = File::open(folder)?;
     act(Path::new(&format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd())))
@@ -37,27 +38,27 @@ fn connect(folder: &Path) -> io::Result<UnixStream> {
 }
 
 impl Keeper {
-    /// Starts one for the task with this folder, by the arguments by which this program becomes it.
+    /// Starts a keeper for the task in `folder` by running this binary with `arguments`.
     pub fn start(arguments: &[String], folder: &Path) -> io::Result<Keeper> {
         fs::create_dir_all(folder)?;
         let listener = at_socket(folder, |socket| UnixListener::bind(socket))?;
         fs::set_permissions(folder.join(SOCKET), Permissions::from_mode(0o600))?;
         let stream = Some(connect(folder)?);
-        // This program, also if its file was replaced meanwhile. Who kills all nodes by their
-        // name does not kill what has to end their work.
+        // `/proc/self/exe` works even if the binary was replaced. The distinct name spares keepers
+        // when nodes are killed by name, so they can still stop their tasks.
         let mut command = Command::new("/proc/self/exe");
         command.arg0(NAME).args(arguments).process_group(0);
-        // Whoever reads the node's log must see its end, though keepers run on.
+        // Keepers outlive the node, so they must not hold its log pipe open.
         command.stdin(OwnedFd::from(listener)).stdout(Stdio::null()).stderr(Stdio::null());
         let pid = Pid::from_child(&command.spawn()?).as_raw_pid();
         Ok(Keeper { pid, folder: folder.to_owned(), stream, unread: Vec::new() })
     }
 
-    /// The one in this folder, if it runs or has said how its task ended.
+    /// Returns the keeper in `folder`, if it is running or left a final report.
     pub fn find(folder: &Path, pid: i32) -> Option<Keeper> {
         let stream = connect(folder).ok();
         if stream.is_none() {
-            // If this process has only changed its program, that was its child.
+            // After a reload by `exec`, the keeper is still our child and must be reaped.
             let _ = Pid::from_raw(pid).map(|pid| waitpid(Some(pid), WaitOptions::NOHANG));
         }
         let keeper = Keeper { pid, folder: folder.to_owned(), stream, unread: Vec::new() };
@@ -72,17 +73,17 @@ impl Keeper {
         let mut line = serde_json::to_vec(word).unwrap_or_default();
         line.push(b'\n');
         if let Some(stream) = &mut self.stream {
-            // If it is gone there is nobody to tell, and reading shows that.
+            // If the keeper is gone, the next read detects it.
             let _ = stream.write_all(&line).await;
         }
     }
 
-    /// What it tells next; `None`: it was killed. Nothing is lost if nobody waits for the answer.
+    /// Receives the next message, or `None` if the keeper was killed. Cancel safe.
     pub async fn told(&mut self) -> Option<Told> {
         while let Some(stream) = &mut self.stream {
             if let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.unread.drain(..=end).collect();
-                // That of another release may say more than this one knows.
+                // Skip unknown messages from another release.
                 if let Ok(told) = serde_json::from_slice(&line) {
                     return Some(told);
                 }
@@ -93,12 +94,12 @@ impl Keeper {
         self.last_word()
     }
 
-    /// Has it kill the task if that still runs, and waits for the end of both.
+    /// Kills the task if it is still running, and waits for the task and the keeper to exit.
     pub async fn end(mut self) {
         self.tell(&Word::Until(0)).await;
         let Some(mut stream) = self.stream else { return };
         let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
-        // It is no child if another process has started it.
+        // An adopted keeper may not be our child.
         let Some(pid) = Pid::from_raw(self.pid) else { return };
         let wait = move || retry_on_intr(|| waitpid(Some(pid), WaitOptions::empty()));
         let _ = tokio::task::spawn_blocking(wait).await;

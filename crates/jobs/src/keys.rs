@@ -1,16 +1,16 @@
-//! The keys that everything about jobs is kept in.
+//! The key layout for job state.
 
-/// The lock that the scheduler holds while it decides.
+/// The scheduler's leader lock.
 pub use synod_coord::JOB_OFFICE as OFFICE;
-/// What they all begin with. No client's lock can have such a name.
+/// The prefix of all job keys. Client locks cannot use it.
 pub use synod_coord::JOBS as ROOT;
 use synod_coord::{ASKS, HELD};
 
-/// Written with all places that are given out, and when what the cluster has changes: who knows an
-/// older state of it gives out none.
+/// Written with every placement and every change of cluster settings, so placements from a stale
+/// snapshot fail.
 pub const TURN: &str = "synod/job/turn";
 
-/// What the queries of services gave last.
+/// The latest results of the autoscaling queries.
 pub const MEASURED: &str = "synod/job/measured";
 
 const OFFERS: &str = "synod/job/offer/";
@@ -22,32 +22,32 @@ const QUEUES: &str = "synod/job/queue/";
 const DRAINS: &str = "synod/job/drain/";
 const LOADS: &str = "synod/job/load/";
 
-/// What a key is about.
+/// A parsed key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Key {
-    /// When places were last given out.
+    /// The time of the last placement.
     Turn,
-    /// What this node offers.
+    /// A node's offer.
     Offer(String),
-    /// The job of this name.
+    /// A job, by name.
     Job(String),
-    /// A job's task of this number.
+    /// A task, by job and number.
     Task(String, u32),
-    /// The place that a task has at a node.
+    /// A grant, by node, job and task number.
     Grant(String, String, u32),
-    /// The cluster's licences of this name.
+    /// A licence pool.
     Licences(String),
-    /// What the queue of this name is to have.
+    /// A queue's share.
     Queue(String),
-    /// The node of this name is to be empty.
+    /// A node's drain request.
     Drain(String),
-    /// What this balancer has to do.
+    /// A balancer's load report.
     Load(String),
-    /// What the queries of services gave last.
+    /// The latest results of the autoscaling queries.
     Measured,
-    /// What a program asks for, by its id.
+    /// A reservation request, by ID.
     Ask(String),
-    /// What it has got.
+    /// A granted reservation, by the same ID.
     Held(String),
 }
 
@@ -59,7 +59,7 @@ pub(crate) fn job(name: &str) -> String {
     format!("{JOBS}{name}")
 }
 
-/// What the keys of a job's tasks begin with.
+/// Returns the key prefix of a job's tasks.
 pub(crate) fn tasks(job: &str) -> String {
     format!("{TASKS}{job}/")
 }
@@ -68,7 +68,7 @@ pub(crate) fn task(job: &str, number: u32) -> String {
     format!("{TASKS}{job}/{number}")
 }
 
-/// What the keys of a node's grants begin with.
+/// Returns the key prefix of a node's grants.
 pub(crate) fn grants(node: &str) -> String {
     format!("{GRANTS}{node}/")
 }
@@ -101,7 +101,7 @@ pub(crate) fn held(id: &str) -> String {
     format!("{HELD}{id}")
 }
 
-/// What a key is about; `None` for the office and for what is not ours.
+/// Parses a key. Returns `None` for the leader lock and for unknown keys.
 pub(crate) fn parse(key: &[u8]) -> Option<Key> {
     let key = std::str::from_utf8(key).ok()?;
     if key == TURN {
@@ -138,7 +138,7 @@ pub(crate) fn parse(key: &[u8]) -> Option<Key> {
         let (job, number) = rest.rsplit_once('/')?;
         return Some(Key::Task(job.into(), number.parse().ok()?));
     }
-    // A node may have any name, a job has no slash in it.
+    // Node names may contain slashes; job names cannot.
     let (rest, number) = key.strip_prefix(GRANTS)?.rsplit_once('/')?;
     let (node, job) = rest.rsplit_once('/')?;
     Some(Key::Grant(node.into(), job.into(), number.parse().ok()?))

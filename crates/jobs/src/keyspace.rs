@@ -1,11 +1,11 @@
-//! What the cluster's keyspace does, for tests.
+//! An in-memory keyspace for tests.
 
 use crate::View;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use synod_client::{Change, Condition, Entry};
 
-/// What the cluster's keyspace does with conditions, changes and sessions.
+/// A fake keyspace with conditional writes and sessions.
 #[derive(Clone, Default)]
 pub(crate) struct Keys {
     pub entries: BTreeMap<Bytes, Entry>,
@@ -48,7 +48,7 @@ impl Keys {
         View::of(&self.entries)
     }
 
-    /// A session ends, with all that is bound to it.
+    /// Ends a session and deletes its keys.
     pub fn end(&mut self, session: i64) {
         self.entries.retain(|_, entry| entry.session != session);
     }
@@ -58,7 +58,7 @@ fn at_or(entries: &BTreeMap<Bytes, Entry>, key: &str, revision: i64) -> i64 {
     entries.get(key.as_bytes()).map_or(revision, |entry| entry.created)
 }
 
-/// A test that has to fail with this bug.
+/// Asserts that a test fails with the injected bug.
 #[cfg(feature = "planted")]
 pub(crate) fn finds((bug, test): (&'static str, fn())) {
     synod_base::plant(bug);

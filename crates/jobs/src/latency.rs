@@ -1,36 +1,37 @@
-//! How many instances a service needs to answer in time: a function of what its balancers tell, and of
-//! what earlier changes of its size have done. Latency does not say how many are missing, so it is tried.
+//! Latency-based autoscaling, from balancer reports and the effect of earlier scaling steps.
+//! Latency does not reveal how many instances are missing, so the autoscaler probes.
 //!
 //! **Invariants**
-//! - It grows again only if the last step has helped, or there are more requests. So a slow database
+//! - A service scales up again only if the last step helped or traffic grew. A slow database thus
 //!   costs one step.
-//! - It does not shrink to a size at which each instance would have as many requests as were too many.
+//! - A service never scales down to a per-instance request rate that overloaded it before.
 
 use crate::View;
 use serde::{Deserialize, Serialize};
 use synod_base::planted;
 
-/// A size is judged when all instances have been well for so long, and it was too slow or fast enough all
-/// that time. That is longer than balancers remember answers, so one hiccup changes nothing.
+/// Time for which all instances must be healthy, and latency on one side of the target, before a
+/// size is judged. Longer than the balancers' window, so a single spike has no effect.
 const STEADY_MS: u64 = 20_000;
-/// A step is this part of the instances, so that it shows in a large service, too.
+/// A step is 1/`STEP_PART` of the instances, so its effect is measurable in large services too.
 const STEP_PART: u32 = 4;
-/// Differences of less than a tenth are taken for chance.
+/// Relative differences below this are treated as noise.
 const SLACK: f64 = 0.1;
-/// How long it is remembered what was too much for an instance: requests change, and so do machines.
+/// The lifetime of an observed overload rate, since workloads and machines change.
 const REMEMBERED_MS: u64 = 6 * 3_600_000;
 
-/// How a service has answered lately.
+/// A service's recent latency and throughput.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Debug, Default)]
 pub struct Latency {
-    /// 95 of 100 answers began within that time, ms.
+    /// The 95th percentile of the time to first byte, ms.
     pub p95_ms: f64,
-    /// Answers a second.
+    /// Responses per second.
     pub per_s: f64,
 }
 
 impl View {
-    /// What all balancers have seen of a service, each by its share of the answers; `None`: none tells.
+    /// Averages a service's latency over all balancers, weighted by throughput. Returns `None` if
+    /// no balancer reports.
     pub fn latency(&self, service: &str) -> Option<Latency> {
         let told = self.loads.values().filter_map(|load| load.record.latency.get(service));
         let told = told.filter(|one| one.per_s > 0.0 && one.p95_ms >= 0.0);
@@ -41,36 +42,37 @@ impl View {
     }
 }
 
-/// What a service's latency asks for.
+/// A latency-based scaling recommendation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Wish {
-    /// So many instances.
+    /// Scale to this many instances.
     For(u32),
-    /// No more than it has: it has just turned out that they do not help.
+    /// Keep the current count: the last step has just proved ineffective.
     InVain,
 }
 
-/// A step to more instances.
+/// A scale-up step.
 #[derive(Clone, Copy)]
 struct Tried {
-    /// How many there were, and how they answered.
+    /// The instance count and latency before the step.
     count: u32,
     seen: Latency,
     in_vain: bool,
 }
 
-/// What the scheduler has learnt of one version of a service.
+/// The probing history of one service version.
 #[derive(Default)]
 pub(crate) struct Trials {
-    /// Its size and whether it is too slow, and since when that is so.
+    /// The current count, whether latency exceeds the target, and since when both have held.
     steady: ((u32, bool), u64),
     tried: Option<Tried>,
-    /// Answers a second that were too many for an instance, and until when that counts.
+    /// The per-instance response rate that caused overload, and its expiry time.
     too_many: Option<(f64, u64)>,
 }
 
 impl Trials {
-    /// `seen`: `None` if nobody tells, or not all of its `count` instances are well.
+    /// Recommends a count. `seen` is `None` if no balancer reports or not all `count` instances are
+    /// healthy.
     pub fn wish(&mut self, now_ms: u64, target_ms: u32, count: u32, seen: Option<Latency>) -> Wish {
         let Some(seen) = seen else {
             self.steady = Default::default();
@@ -84,7 +86,7 @@ impl Trials {
             return Wish::For(count);
         }
         if let Some(tried) = self.tried.take().filter(|tried| tried.count < count) {
-            // Instances that have too much to do show it by more answers first.
+            // Under overload, added instances raise throughput before they lower latency.
             let helped = !is_slow
                 || seen.p95_ms < tried.seen.p95_ms * (1.0 - SLACK)
                 || seen.per_s > tried.seen.per_s * (1.0 + SLACK)

@@ -1,9 +1,9 @@
-//! Tasks that an earlier agent of this node has left: it was reloaded, stopped or killed. Each task's folder
-//! says what runs there, and the next agent binds the task's grant to its own session.
+//! Adopts the tasks of a previous agent that was reloaded, stopped or killed. Each task's directory
+//! holds a run manifest, and the new agent rebinds the task's grant to its own session.
 //!
 //! **Invariants**
-//! - The folder says so before the task begins, and until its end is written to the cluster.
-//! - A grant is moved only if it is still there, so no other place was given to its task meanwhile.
+//! - The manifest exists from before the task starts until its end is recorded in the cluster.
+//! - A grant is rebound only if it still exists, so the task cannot have been placed elsewhere.
 
 use crate::keeper::{LAST_WORD, SOCKET, WORK};
 use crate::keeping::Keeper;
@@ -18,32 +18,32 @@ use std::path::Path;
 use std::{fs, io};
 use synod_client::{Change, Client, Condition, Entry, Error};
 
-/// The file in a task's folder that says what runs there.
+/// The file name of the run manifest.
 const FILE: &str = "run";
-/// Grants that are moved in one transaction: a server takes 128 conditions.
+/// Maximum grants rebound per transaction. A server accepts 128 conditions.
 const MOVES_MAX: usize = 100;
 
-/// What runs in a folder. Later releases read it.
+/// A run manifest. Later releases must be able to read it.
 #[derive(Serialize, Deserialize, Debug)]
 pub(crate) struct Begun {
     pub job: Job,
     pub task: u32,
     pub token: i64,
     pub grant: Grant,
-    /// Its keeper's process.
+    /// The keeper's PID.
     pub keeper: i32,
 }
 
 impl Begun {
     pub fn save(&self, folder: &Path) -> io::Result<()> {
         let mut options = fs::File::options();
-        // It has the task's variables.
+        // Owner-only, because the manifest contains the task's environment.
         let options = options.write(true).create(true).truncate(true).mode(0o600);
         io::Write::write_all(&mut options.open(folder.join(FILE))?, &serde_json::to_vec(self)?)
     }
 }
 
-/// Removes all from a task's folder but its output.
+/// Removes everything but the output from a task's directory.
 pub(crate) fn forget(folder: &Path) {
     let _ = fs::remove_dir_all(folder.join(WORK));
     for file in [SOCKET, LAST_WORD, FILE] {
@@ -51,10 +51,10 @@ pub(crate) fn forget(folder: &Path) {
     }
 }
 
-/// Tasks with their keepers, by the names of their runs.
+/// Adoptable tasks and their keepers, by run name.
 pub(crate) type Left = BTreeMap<String, (Begun, Keeper)>;
 
-/// The tasks in a node's folder that run, or whose end nobody has heard of.
+/// Finds the tasks in a node's directory that are running or whose end is unreported.
 pub(crate) fn find(folder: &Path) -> Left {
     let mut left = Left::new();
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
@@ -65,14 +65,14 @@ pub(crate) fn find(folder: &Path) -> Left {
             Some((keeper, begun)) => {
                 left.insert(run_name(&begun.job.name, begun.task, begun.token), (begun, keeper));
             }
-            // It is lost with its grant's session.
+            // The scheduler marks the task lost when its grant expires.
             None => forget(&folder),
         }
     }
     left
 }
 
-/// The grants of these runs among the keys: by run, key and entry.
+/// Yields the run name, key and entry of each grant that belongs to `runs`.
 pub(crate) fn grants_of<'a>(
     entries: &'a BTreeMap<Bytes, Entry>,
     node: &'a str,
@@ -85,14 +85,14 @@ pub(crate) fn grants_of<'a>(
     })
 }
 
-/// Binds a grant to another session. Its token stays the same.
+/// Rebinds a grant to another session, preserving its token.
 pub(crate) fn moved(key: String, grant: &Entry, session: i64) -> (Condition, Change) {
     let same = Condition::Modified(key.clone(), grant.modified);
     (same, Change::Put(key, grant.value.clone(), session))
 }
 
-/// Binds the grants of these runs to a session. Gives those that still have one, each with the session that
-/// it had.
+/// Rebinds the grants of `runs` to `session`. Returns the runs that still have a grant, each with
+/// its previous session.
 pub(crate) async fn take_over(
     client: &Client,
     node: &str,

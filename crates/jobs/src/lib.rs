@@ -1,19 +1,19 @@
-//! The scheduler and the agents that run jobs; decides by `crates/schedule`.
+//! The job scheduler and the node agents. Placement decisions come from `crates/schedule`.
 //!
-//! Everything is a key below [`keys::ROOT`]: what a node offers, jobs, what became of their
-//! tasks, and grants, by which a task has a place. One node's scheduler holds the office and
-//! gives out grants; a node's agent runs what it has grants for.
+//! All state lives in keys under [`keys::ROOT`]: node offers, jobs, task records, and grants, which
+//! assign a task to a node. The leading scheduler issues grants, and each node's agent runs the
+//! tasks granted to it.
 //!
 //! **Invariants**
-//! - A grant ends with its agent's session, and the work ends before that: its keeper, a
-//!   process of its own, kills it at the session's deadline, whatever becomes of the agent. So
-//!   a task that has lost its grant can have another one, and never runs twice at once. Only
-//!   the instances of a service go on without a grant, unless it runs `once`.
-//! - Keepers outlive their agent, and the next one takes over the grants that are still there.
-//! - Grants are written in one transaction with the office's sequencer, and only if each offer
-//!   and each task is as the scheduler knew it.
-//! - What a task became is written in one transaction that takes its grant away: room is free
-//!   only when the work has ended.
+//! - A grant expires with its agent's session, and the task stops before that: its keeper, a
+//!   separate shim process, kills it at the session's deadline whatever happens to the agent. A
+//!   task that lost its grant can thus be rescheduled without ever running twice at once. Only
+//!   service instances keep running without a grant, unless the service sets `once`.
+//! - Keepers outlive their agent, and the next agent takes over the grants that still exist.
+//! - Grants are written in one transaction, fenced by the leader lock's sequencer, and only if each
+//!   offer and task is unchanged since the scheduler read it.
+//! - The transaction that records a task's end also deletes its grant, so resources are freed only
+//!   after the task has stopped.
 //!
 //! **Must not know**: consensus, the keyspace.
 

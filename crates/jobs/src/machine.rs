@@ -1,4 +1,4 @@
-//! What this machine has for tasks.
+//! Detects the resources this machine can offer to tasks.
 
 use crate::groups::Groups;
 use crate::job::SERVICES;
@@ -8,13 +8,11 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::process::Command;
 
-/// Of ten parts of the memory and the free disk space tasks get so many: the node and the system
-/// need some, too.
+/// Tenths of the memory and free disk space offered to tasks. The rest is for the node and the OS.
 const TENTHS: u64 = 9;
-/// Ports for tasks that take any: apart from those that Synod's own servers have, and below those
-/// that the system gives to outgoing connections.
+/// The dynamic port range. It avoids Synod's own ports and lies below the ephemeral range.
 const PORTS: (u16, u16) = (23_000, 26_999);
-/// How long a driver may take to tell of its GPUs.
+/// Timeout for querying the GPU driver.
 const GPUS_WITHIN: Duration = Duration::from_secs(20);
 
 fn total_memory() -> u64 {
@@ -24,12 +22,13 @@ fn total_memory() -> u64 {
     kib.unwrap_or(0) << 10
 }
 
-/// What is free where tasks write.
+/// Returns the free disk space in the tasks' directory.
 fn free_disk(folder: &Path) -> u64 {
     rustix::fs::statvfs(folder).map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
-/// Bits a second of the fastest network interface that is up; virtual ones do not say.
+/// Returns the speed of the fastest active interface in bits per second. Virtual interfaces report
+/// none.
 fn bandwidth() -> u64 {
     let interfaces = std::fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
     let speed = |folder: std::path::PathBuf| {
@@ -41,7 +40,7 @@ fn bandwidth() -> u64 {
     fastest.unwrap_or(0).saturating_mul(1_000_000)
 }
 
-/// The GPUs that NVIDIA's driver tells of.
+/// Lists GPUs using `nvidia-smi`.
 async fn gpus() -> Vec<Gpu> {
     let mut ask = Command::new("nvidia-smi");
     ask.args(["--query-gpu=uuid,name,memory.total", "--format=csv,noheader,nounits"]);
@@ -59,7 +58,7 @@ async fn gpus() -> Vec<Gpu> {
     read_gpus(&String::from_utf8_lossy(&told.stdout))
 }
 
-/// `ID, MODEL, MIB` each.
+/// Parses lines of the form `ID, MODEL, MIB`.
 fn read_gpus(text: &str) -> Vec<Gpu> {
     let gpu = |line: &str| {
         let (id, rest) = line.split_once(", ")?;
@@ -70,7 +69,7 @@ fn read_gpus(text: &str) -> Vec<Gpu> {
     text.lines().filter_map(gpu).collect()
 }
 
-/// What the node offers at the address: as it is said, or else as it is found.
+/// Builds the node's offer from the configured values, detecting the rest.
 pub(crate) async fn offer(
     node: &str,
     address: &str,
@@ -79,7 +78,7 @@ pub(crate) async fn offer(
     said: &MachineSettings,
 ) -> Offer {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    // A container has its own limits, and its own processes.
+    // A container has its own limits and PID namespace, so it counts as a separate machine.
     let processes = std::fs::read_link("/proc/self/ns/pid").unwrap_or_default();
     let cores = || std::thread::available_parallelism().map_or(1, usize::from) as u64 * 1_000;
     let memory = || total_memory().min(groups.memory_limit().unwrap_or(u64::MAX)) / 10 * TENTHS;

@@ -1,32 +1,32 @@
-//! What an operator says that a node offers to jobs, in place of what its machine tells.
+//! Operator overrides for the resources a node offers to jobs.
 
 use crate::Gpu;
 use crate::units::{bits, bytes, cores};
 use std::collections::BTreeMap;
 use synod_schedule::{GPUS_MAX, check_name};
 
-/// Attributes of one node, and the bytes of their values.
+/// Maximum attributes per node, and maximum bytes per value.
 const ATTRIBUTES_MAX: usize = 32;
 const VALUE_BYTES_MAX: usize = 256;
-/// What every node says itself.
+/// Built-in attributes that every node sets.
 pub(crate) const OWN_ATTRIBUTES: [&str; 4] = ["node", "os", "arch", "limits"];
 
-/// What is not said is found out.
+/// Configured resources. Unset values are detected.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MachineSettings {
-    /// Thousandths of a core.
+    /// Millicores.
     pub cores_milli: Option<u64>,
     /// Bytes.
     pub memory: Option<u64>,
     /// Bytes.
     pub disk: Option<u64>,
-    /// Bits a second.
+    /// Bits per second.
     pub bandwidth: Option<u64>,
-    /// The first and the last port for tasks that take any.
+    /// The dynamic port range, inclusive.
     pub ports: Option<(u16, u16)>,
     /// All GPUs.
     pub gpus: Option<Vec<Gpu>>,
-    /// What constraints of jobs are about.
+    /// Custom attributes for job constraints.
     pub attributes: BTreeMap<String, String>,
 }
 
@@ -35,7 +35,7 @@ fn parts(list: &str) -> impl Iterator<Item = &str> {
 }
 
 impl MachineSettings {
-    /// Reads lists of `NAME=VALUE`, separated by commas: what is offered, and attributes.
+    /// Parses the resource and attribute settings, each a comma-separated list of `NAME=VALUE`.
     pub fn read(offer: &str, attributes: &str) -> Result<MachineSettings, String> {
         let mut said = MachineSettings::default();
         for part in parts(offer) {
@@ -93,7 +93,7 @@ fn ports(text: &str) -> Result<(u16, u16), String> {
         .ok_or_else(|| format!("ports={text}: a first and a last one are taken, as 23000-26999"))
 }
 
-/// `[COUNTx]MODEL[:MEMORY]`: programs call them 0, 1, 2, and so on.
+/// Parses `[COUNTx]MODEL[:MEMORY]`. The GPUs get the IDs 0, 1, 2 and so on.
 fn add_gpus(all: &mut Vec<Gpu>, text: &str) -> Result<(), String> {
     let counted = text.split_once('x').and_then(|(count, rest)| Some((count.parse().ok()?, rest)));
     let (count, rest): (usize, &str) = counted.unwrap_or((1, text));

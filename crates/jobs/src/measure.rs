@@ -1,5 +1,5 @@
-//! Numbers of people's own that sizes follow: queries, which a node's monitoring answers. The scheduler writes what they
-//! gave, so that everybody sees why a service is as large as it is.
+//! Custom autoscaling metrics: PromQL queries evaluated by a node's monitoring. The scheduler
+//! stores the results so that users can see why a service has its size.
 
 use crate::records::encode;
 use crate::{NodeSettings, View, keys};
@@ -13,19 +13,19 @@ use tokio::task::JoinSet;
 
 const ASK_EVERY: Duration = Duration::from_secs(5);
 const WITHIN: Duration = Duration::from_secs(4);
-/// Queries that are asked together.
+/// Maximum concurrent queries.
 const AT_ONCE: usize = 16;
-/// What has changed by less is not written.
+/// Relative changes up to this are not written.
 const SAME: f64 = 0.02;
-/// The longest query, characters.
+/// Maximum query length, bytes.
 const QUERY_MAX: usize = 2_000;
 
-/// What a size follows.
+/// A custom autoscaling metric.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
 pub struct Measure {
-    /// In PromQL, with one number as its answer.
+    /// A PromQL query that returns one number.
     pub query: String,
-    /// So much of it is for one instance.
+    /// The target value per instance.
     pub target: f64,
 }
 
@@ -41,11 +41,11 @@ impl Measure {
     }
 }
 
-/// By service.
+/// Queries by service name.
 pub(crate) type Queries = BTreeMap<String, String>;
 
 impl View {
-    /// All that is to be asked.
+    /// Returns the queries of all active services.
     pub(crate) fn queries(&self) -> Queries {
         let all = self.jobs.iter().filter(|(_, known)| !known.record.stopped);
         let query = |job: &crate::Job| Some(job.scaling.as_ref()?.measure.as_ref()?.query.clone());
@@ -53,7 +53,7 @@ impl View {
     }
 }
 
-/// Asks, and writes the answers, for as long as this is polled.
+/// Periodically evaluates the queries and stores the results, until dropped.
 pub(crate) async fn run(
     client: &Client,
     session: i64,
@@ -69,7 +69,7 @@ pub(crate) async fn run(
         let mut values = BTreeMap::new();
         let all: Vec<_> = all.into_iter().collect();
         for some in all.chunks(AT_ONCE) {
-            // One that takes long must not keep the others from being heard.
+            // Run concurrently, so that a slow query does not block the others.
             let mut asked = JoinSet::new();
             for (service, query) in some.iter().cloned() {
                 let settings = settings.clone();
@@ -103,7 +103,7 @@ fn differs(old: &BTreeMap<String, f64>, new: &BTreeMap<String, f64>) -> bool {
     old.len() != new.len() || new.iter().any(moved)
 }
 
-/// Asks each member until one has a number.
+/// Tries each endpoint until one returns a number.
 async fn ask(settings: &NodeSettings, query: &str) -> Result<f64, String> {
     let query = form_urlencoded::byte_serialize(query.as_bytes()).collect::<String>();
     let path = format!("/api/v1/query?query={query}");
@@ -122,7 +122,7 @@ async fn ask(settings: &NodeSettings, query: &str) -> Result<f64, String> {
     Err(why)
 }
 
-/// The only number of an answer in Prometheus's form.
+/// Extracts the single value from a Prometheus query response.
 fn number(body: &[u8]) -> Result<f64, String> {
     let answer: Value = serde_json::from_slice(body).map_err(|e| format!("no JSON: {e}"))?;
     if let Some(why) = answer["error"].as_str() {

@@ -1,34 +1,34 @@
-//! Which nodes have the data that a job's tasks read.
+//! Data locality: the nodes that hold each task's input.
 
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// The variable in which a task finds the address of its node's objects.
+/// The environment variable with the URL of the local node's S3 endpoint.
 pub const S3_URL: &str = "SYNOD_S3_URL";
-/// Nodes that one task would rather run on.
+/// Maximum preferred nodes per task.
 const NODES_MAX: usize = 4;
-/// A node that has less than one part in so many of a task's data saves too little.
+/// A node with less than 1/`PARTS_MAX` of a task's input is not worth preferring.
 const PARTS_MAX: u64 = 8;
 
-/// Where a job's data are. Nodes are numbered, so that a job with many tasks stays small.
+/// The locations of a job's input. Nodes are referenced by index to keep large jobs compact.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 #[serde(default)]
 pub struct Near {
-    /// The nodes that keep objects: each one's name, and its address if tasks may use that.
+    /// The storage nodes: each name, and its URL if tasks may use it.
     nodes: Vec<(String, String)>,
-    /// For each task those with its data, the best first. A single list is that of all tasks.
+    /// Each task's preferred nodes, best first. A single list applies to all tasks.
     tasks: Vec<Vec<usize>>,
 }
 
 impl Near {
-    /// Of a store with these nodes.
+    /// Creates an empty table for these storage nodes.
     pub fn new(nodes: &BTreeMap<String, String>) -> Near {
         Near { nodes: nodes.clone().into_iter().collect(), tasks: Vec::new() }
     }
 
-    /// The next task reads so many bytes, of which these nodes have so many. It is near those that have
-    /// at least half as much as the best.
+    /// Adds a task that reads `reads` bytes; `held` gives the bytes on each node. The task prefers
+    /// nodes that hold at least half as much as the best one.
     pub fn add<'a>(&mut self, reads: u64, held: impl Iterator<Item = (&'a str, u64)>) {
         let mut bytes: BTreeMap<usize, u64> = BTreeMap::new();
         for (node, has) in held {
@@ -44,19 +44,19 @@ impl Near {
         self.tasks.push(best);
     }
 
-    /// Whether nothing is known.
+    /// Returns whether there is no locality information.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
-    /// The nodes with a task's data, the best first.
+    /// Returns a task's preferred nodes, best first.
     pub fn of(&self, task: u32) -> Vec<String> {
         let own = self.tasks.get(if self.tasks.len() == 1 { 0 } else { task as usize });
         let name = |number: &usize| Some(self.nodes.get(*number)?.0.clone());
         own.into_iter().flatten().filter_map(name).collect()
     }
 
-    /// Where a task on this node finds the node's own objects.
+    /// Returns the URL of a node's own S3 endpoint.
     pub(crate) fn url(&self, node: &str) -> Option<&str> {
         let own = self.nodes.iter().find(|(name, url)| name == node && !url.is_empty());
         own.map(|(_, url)| &**url)

@@ -1,4 +1,4 @@
-//! A node that takes part: its agent, and its scheduler for when its turn comes.
+//! Runs a node's agent, and its scheduler while the node is the leader.
 
 use crate::agent::Agent;
 use crate::contain::Containers;
@@ -14,52 +14,52 @@ use synod_client::{Access, Client, Error, Session, SessionOptions};
 use synod_schedule::IMAGES;
 use tokio::task::JoinSet;
 
-/// How long the servers keep a node's session, and with it the places of its tasks, without a
-/// sign of life. Jobs have ended before that, and then run elsewhere; programs that stay up go on.
+/// The TTL of a node's session, and thus of its grants. Batch tasks are killed before it expires
+/// and then rescheduled; services keep running.
 const TTL: Duration = Duration::from_secs(6);
-/// How long the places of tasks wait for the next agent after an orderly stop.
+/// The time grants wait for the next agent after a graceful stop.
 const AWAY: Duration = Duration::from_secs(15);
-/// Pause after a session could not be opened.
+/// Delay before retrying to open a session.
 const AFTER_FAILURE: Duration = Duration::from_millis(500);
-/// So many failures in a row are told of.
+/// Consecutive failures before a warning is logged.
 const FAILURES_TOLD: u64 = 6;
-/// How long a node that ends may take to give its places back, or to leave them to the next agent.
+/// Timeout for releasing or handing over grants at shutdown.
 const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 
-/// What a node's part in jobs needs to know.
+/// The configuration of a node's agent and scheduler.
 #[derive(Clone, Debug)]
 pub struct NodeSettings {
     /// The node's name.
     pub name: String,
-    /// The addresses that it reaches the cluster at: its own.
+    /// The node's own cluster endpoints.
     pub endpoints: Vec<String>,
-    /// How it reaches them.
+    /// Connection settings for the endpoints.
     pub access: Access,
-    /// Where others find its pages.
+    /// The node's advertised HTTP address.
     pub address: String,
-    /// Where output is kept.
+    /// The directory for task output.
     pub folder: PathBuf,
-    /// The arguments by which this program becomes a keeper ([`crate::keeper::keep`]).
+    /// The arguments that run this binary as a keeper ([`crate::keeper::keep`]).
     pub keeper: Vec<String>,
-    /// How long tasks may run without an agent at most, so that the next one finds them.
+    /// Maximum time tasks run without an agent, waiting to be adopted.
     pub alone: Duration,
-    /// What it offers, as far as that is not to be found out.
+    /// Overrides for the detected resources.
     pub said: MachineSettings,
 }
 
-/// Why a node takes no more part.
+/// The reason a node's agent stops.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stop {
-    /// It ends, with all its work.
+    /// Shutdown: all tasks stop.
     Ends,
-    /// It may come back: services that need no session run on, and all other tasks end.
+    /// Restart: services that need no session keep running, and all other tasks stop.
     Restarts,
-    /// This process goes on with another program, and all its tasks run on.
+    /// Reload: this process execs another binary, and all tasks keep running.
     GoesOn,
 }
 
-/// Places jobs, when it is this node's turn, and runs its own, until `stop` returns. It goes on with
-/// the tasks that an earlier agent has left, so no other one may have the same folder.
+/// Runs the agent, and the scheduler while leader, until `stop` resolves. Adopts the tasks of a
+/// previous agent, so two agents must never share a directory.
 pub async fn run_node(
     settings: NodeSettings,
     stop: impl Future<Output = Stop>,
@@ -117,14 +117,14 @@ pub async fn run_node(
         }
         tracing::warn!(node = settings.name, "the session for jobs is over, and a new one begins");
     };
-    // Those that no agent has come to look after.
+    // Stop the tasks that were found but never adopted.
     for (_, keeper) in tasks.values_mut().filter(|_| stopped == Stop::Ends) {
         keeper.tell(&Word::Leave).await;
     }
     Ok(())
 }
 
-/// What the machine offers, and what it runs images by.
+/// Detects the machine's resources and container runtime.
 async fn look_around(
     settings: &NodeSettings,
     groups: &Groups,
@@ -140,7 +140,7 @@ async fn look_around(
     (offer, containers.ok())
 }
 
-/// Tries until the node has a session with the grants of these runs ([`left::take_over`]).
+/// Retries until the node has a session that holds the grants of `runs` ([`left::take_over`]).
 async fn begin(
     client: &Client,
     node: &str,
@@ -174,14 +174,14 @@ fn tell_limits(level: Level) {
     }
 }
 
-/// A new session, which takes over the grants of these runs.
+/// Opens a session and takes over the grants of `runs`.
 async fn open(
     client: &Client,
     node: &str,
     runs: &BTreeSet<String>,
     ttl: Duration,
 ) -> Result<(Session, BTreeMap<String, i64>), Error> {
-    // Without a quorum the servers keep it for as long as that lasts.
+    // The servers do not expire sessions while they lack a quorum.
     let grace = Duration::MAX;
     let options =
         SessionOptions { ttl, grace, ..SessionOptions::named(&format!("jobs at {node}")) };
@@ -190,19 +190,20 @@ async fn open(
     Ok((session, granted))
 }
 
-/// The session of an agent that was killed may hold the office, and grants of tasks that never began.
+/// Closes a killed agent's session, which may hold the leader lock and grants of tasks that never
+/// started.
 async fn close_earlier(client: Client, session: i64) -> Result<(), Error> {
     serve::resume(&client, session, SessionOptions::default()).await?.close().await
 }
 
-/// Gives back the node's offer, the office and all grants. Those of the tasks that stay wait for the next
-/// agent in a session that nobody renews.
+/// Releases the node's offer, leadership and grants. The grants of tasks in `stay` move to an
+/// unrenewed session, where they wait for the next agent.
 async fn leave(client: &Client, node: &str, own: Session, stay: Vec<Stays>) -> Result<(), Error> {
     if !stay.is_empty() {
         let runs = stay.iter().map(|stays| stays.run.clone()).collect();
         open(client, node, &runs, AWAY).await?;
     }
-    // Registrations last from their last renewal.
+    // Renew each registration once more to give it a full TTL.
     let mut renewals = JoinSet::new();
     for id in stay.iter().filter_map(|stays| Some(stays.registered.as_ref()?.id())) {
         let client = client.clone();

@@ -1,16 +1,16 @@
-//! What a task writes: the latest of it is kept in files, whose names have the place of their
-//! first byte in all that was written. So a reader goes on where it was, and sees what is gone.
+//! Task output, stored in rotating files named after their starting offset in the stream. A reader
+//! can thus resume at an offset and detect gaps.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use synod_disk::{Cache, Claim, Class, Entry};
 
-/// Bytes of one file.
+/// Maximum file size, bytes.
 const FILE_BYTES: u64 = 4 << 20;
-/// Files of one stream: with one more the oldest is removed.
+/// Maximum files per stream. Rotation removes the oldest.
 const FILES_MAX: usize = 4;
-/// Bytes that one call reads.
+/// Maximum bytes returned by one read.
 pub const READ_MAX: usize = 1 << 20;
 
 /// One of a task's two streams.
@@ -23,7 +23,7 @@ pub enum Stream {
 }
 
 impl Stream {
-    /// Its name in files and addresses.
+    /// Returns the name used in file names and URLs.
     pub fn name(self) -> &'static str {
         match self {
             Stream::Stdout => "stdout",
@@ -36,7 +36,7 @@ fn file_of(folder: &Path, stream: Stream, start: u64) -> PathBuf {
     folder.join(format!("{}.{start:020}", stream.name()))
 }
 
-/// Where the files of a stream begin, in order.
+/// Returns the sorted starting offsets of a stream's files.
 fn starts(folder: &Path, stream: Stream) -> io::Result<Vec<u64>> {
     let mut starts = Vec::new();
     for entry in std::fs::read_dir(folder)? {
@@ -48,18 +48,18 @@ fn starts(folder: &Path, stream: Stream) -> io::Result<Vec<u64>> {
     Ok(starts)
 }
 
-/// Writes a stream.
+/// A rotating writer for one stream.
 pub struct Writer {
     folder: PathBuf,
     stream: Stream,
-    /// Bytes that were written in all.
+    /// The current offset in the stream.
     written: u64,
     file: Option<File>,
     file_bytes: u64,
 }
 
 impl Writer {
-    /// Of a task that has written nothing yet.
+    /// Creates a writer at offset 0.
     pub fn new(folder: &Path, stream: Stream) -> Writer {
         Writer::with_files_of(folder, stream, FILE_BYTES)
     }
@@ -68,7 +68,7 @@ impl Writer {
         Writer { folder: folder.to_owned(), stream, written: 0, file: None, file_bytes }
     }
 
-    /// Keeps it. What the disk does not take is left out, and the files say where.
+    /// Appends bytes. Bytes that cannot be written are skipped, leaving a gap in the offsets.
     pub fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
             let room = self.file_bytes - self.written % self.file_bytes;
@@ -76,7 +76,7 @@ impl Writer {
             let done = self.write_into_file(now);
             self.written += now.len() as u64;
             if done.is_err() || self.written.is_multiple_of(self.file_bytes) {
-                // The next file's name is right again.
+                // Start a new file, so that its name matches the offset.
                 self.file = None;
             }
             if done.is_err() {
@@ -88,7 +88,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Claims disk space. The stream's own older files give way, since this process can evict nothing else.
+    /// Claims disk space, evicting the stream's older files if needed. This process can evict
+    /// nothing else.
     fn claim(&self, bytes: usize) -> io::Result<Claim> {
         loop {
             let refused = match synod_disk::claim(&self.folder, Class::Logs, bytes as u64) {
@@ -127,7 +128,7 @@ impl Writer {
     }
 }
 
-/// The output of all tasks in a node's folder, which gives way when the disk is nearly full.
+/// The output of all of a node's tasks, evictable when the disk is nearly full.
 pub(crate) struct OutputCache(pub PathBuf);
 
 impl Cache for OutputCache {
@@ -164,19 +165,20 @@ impl Cache for OutputCache {
     }
 }
 
-/// Whether the task in this folder may still run: its keeper's socket is removed only after its end.
+/// Returns whether the task in `folder` may still be running. Its keeper's socket is removed only
+/// after it ends.
 pub(crate) fn may_be_running(folder: &Path) -> bool {
     folder.join(crate::keeper::SOCKET).try_exists().unwrap_or(true)
 }
 
-/// How many bytes were written to a stream.
+/// Returns the total number of bytes written to a stream.
 pub fn length(folder: &Path, stream: Stream) -> io::Result<u64> {
     let Some(start) = starts(folder, stream)?.pop() else { return Ok(0) };
     Ok(start + std::fs::metadata(file_of(folder, stream, start))?.len())
 }
 
-/// What is kept of a stream from this place on, at most [`READ_MAX`] bytes, and where that
-/// begins: later, if what was there is gone.
+/// Reads at most [`READ_MAX`] bytes at offset `from`. Also returns the actual offset, which is
+/// later if the requested data is gone.
 pub fn read(folder: &Path, stream: Stream, from: u64) -> io::Result<(u64, Vec<u8>)> {
     let starts = starts(folder, stream)?;
     let mut at = from;
@@ -186,7 +188,7 @@ pub fn read(folder: &Path, stream: Stream, from: u64) -> io::Result<(u64, Vec<u8
         }
         at = at.max(*start);
         let mut file = match File::open(file_of(folder, stream, *start)) {
-            // It was the oldest.
+            // The file was just rotated away.
             Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
             file => file?,
         };

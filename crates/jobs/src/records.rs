@@ -1,4 +1,4 @@
-//! What is written in the keys, as JSON.
+//! The JSON records stored in the keys.
 
 use crate::drain::DRAINED;
 use crate::job::is_zero;
@@ -10,74 +10,74 @@ use std::collections::BTreeMap;
 use std::fmt;
 use synod_schedule::{Amounts, Gpu, GpuPart, Holds};
 
-/// What a node offers, for as long as its session lives.
+/// The resources a node offers. Expires with the node's session.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Offer {
-    /// Where its pages are.
+    /// The node's HTTP address.
     pub address: String,
     /// The machine, which other nodes may share.
     pub machine: String,
-    /// What that has, thousandths of a core.
+    /// The machine's CPU, millicores.
     pub cores_milli: u64,
-    /// What that has, bytes.
+    /// The machine's memory, bytes.
     pub memory: u64,
-    /// What it is like.
+    /// Attributes for constraints.
     pub attributes: BTreeMap<String, String>,
-    /// The disk space that it has for tasks, bytes.
+    /// Disk space for tasks, bytes.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub disk: u64,
-    /// Its bandwidth, bits a second.
+    /// Bandwidth, bits per second.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub bandwidth: u64,
-    /// Its GPUs.
+    /// The machine's GPUs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gpus: Vec<Gpu>,
-    /// The first and the last port for tasks that take any; 0 and 0: none.
+    /// The dynamic port range, inclusive; `(0, 0)` if there is none.
     #[serde(default)]
     pub ports: (u16, u16),
-    /// When the node's process began; 0: not known.
+    /// The start time of the node's process; 0 if unknown.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub begun_ms: u64,
 }
 
-/// Licences of one name, which all nodes share.
+/// A cluster-wide licence pool.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Licences {
-    /// How many tasks may have one at a time.
+    /// The number of licences.
     pub count: u64,
 }
 
-/// A job as it is kept.
+/// A stored job.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
 pub struct JobRecord {
-    /// What was asked for.
+    /// The job spec.
     pub job: Job,
-    /// When.
+    /// The submission time.
     pub submitted_ms: u64,
-    /// Somebody has stopped it.
+    /// Whether a user stopped the job.
     #[serde(default)]
     pub stopped: bool,
-    /// Of a service: what its instances run, and how far an update is.
+    /// A service's versions and rollout progress.
     #[serde(default, skip_serializing_if = "Rollout::is_none")]
     pub rollout: Rollout,
 }
 
-/// What somebody has beside cores and memory.
+/// Allocated resources besides cores and memory.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct MoreHeld {
     /// Disk space, bytes.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub disk: u64,
-    /// Bandwidth, bits a second.
+    /// Bandwidth, bits per second.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub bandwidth: u64,
     /// GPUs, or shares of them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gpus: Vec<GpuPart>,
-    /// Ports, in the order in which they were asked for.
+    /// Ports, in request order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<u16>,
-    /// Licences of the cluster: by name, how many.
+    /// Licence counts by pool name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub licences: BTreeMap<String, u64>,
 }
@@ -93,7 +93,7 @@ impl MoreHeld {
         }
     }
 
-    /// With cores and memory, as the scheduler knows it.
+    /// Adds cores and memory, and converts to the scheduler's type.
     pub(crate) fn holds(&self, cores: u64, memory: u64) -> Holds {
         let MoreHeld { disk, bandwidth, gpus, ports, licences } = self;
         let in_all = gpus.iter().map(|part| u64::from(part.milli)).sum();
@@ -106,87 +106,87 @@ impl MoreHeld {
     }
 }
 
-/// A task's place at a node. The key's create revision is its fencing token.
+/// A task's allocation on a node. The key's create revision is its fencing token.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Grant {
-    /// What it has there, thousandths of a core.
+    /// Allocated CPU, millicores.
     pub cores_milli: u64,
-    /// What it has there, bytes.
+    /// Allocated memory, bytes.
     pub memory: u64,
-    /// The job's.
+    /// The job's queue.
     pub queue: String,
-    /// The job's.
+    /// The job's priority.
     pub priority: u8,
-    /// When it was given.
+    /// The time of placement.
     pub since_ms: u64,
-    /// When its task has ended at the latest, if that is known.
+    /// The latest time the task can end, if known.
     pub ends_ms: Option<u64>,
-    /// Its task is to end.
+    /// Set when the task has been asked to stop.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leave: Option<Leave>,
-    /// Which version of its service it runs; 0: the one that is kept.
+    /// The service version to run; 0 means the stored spec.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub version: u64,
-    /// What else it has there.
+    /// Other allocated resources.
     #[serde(flatten)]
     pub more: MoreHeld,
 }
 
-/// Why a task is asked to end.
+/// The reason a task is asked to stop.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 #[serde(tag = "why", rename_all = "snake_case")]
 pub enum Leave {
     /// Its job was stopped.
     Stopped,
-    /// A more important job needs the room.
+    /// A higher-priority job needs its resources.
     Preempted {
-        /// That job.
+        /// The preempting job.
         by: String,
     },
 }
 
-/// How a task's run ended.
+/// The outcome of a task's run.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 #[serde(tag = "why", rename_all = "snake_case")]
 pub enum End {
-    /// By itself.
+    /// The process exited.
     Exited {
         /// Its exit code.
         code: i32,
     },
-    /// By a signal that it got.
+    /// A signal killed the process.
     Signalled {
         /// The signal's number.
         signal: i32,
     },
-    /// It used more memory than it may.
+    /// The task exceeded its memory limit.
     OutOfMemory {
-        /// How much it may use, bytes.
+        /// The limit, bytes.
         limit: u64,
     },
-    /// It ran for longer than it may.
+    /// The task exceeded its run time limit.
     TimeOver {
-        /// How long it may run, s.
+        /// The limit, s.
         limit_s: u64,
     },
     /// Its job was stopped.
     Stopped,
-    /// A more important job needed the room.
+    /// The task was preempted.
     Preempted {
-        /// That job.
+        /// The preempting job.
         by: String,
     },
-    /// Its node was lost, and the work with it.
+    /// The task's node was lost.
     NodeLost,
     /// It could not be started.
     NotStarted {
-        /// Why.
+        /// The error message.
         error: String,
     },
 }
 
 impl End {
-    /// Whether the task did what it was there for.
+    /// Returns whether the task exited with code 0.
     pub fn is_success(&self) -> bool {
         *self == End::Exited { code: 0 }
     }
@@ -215,37 +215,37 @@ impl fmt::Display for End {
     }
 }
 
-/// A run that came to nothing.
+/// An earlier run of a task that was then requeued.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Attempt {
-    /// Where.
+    /// The node it ran on.
     pub node: String,
-    /// How it ended.
+    /// The outcome.
     pub end: End,
-    /// When.
+    /// The end time.
     pub at_ms: u64,
-    /// The node was not lost: it stood still. That does not count.
+    /// Whether the node only stalled. Such a run does not count against `reruns`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
-    /// The node's pages, its output among them; empty: it has not begun.
+    /// The HTTP address that serves the output; empty if the run never started.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub address: String,
-    /// The grant's fencing token, by which its output is found.
+    /// The grant's fencing token, which identifies the output.
     #[serde(default)]
     pub token: i64,
-    /// The version of a service that it ran; 0: not known.
+    /// The service version; 0 if unknown.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub version: u64,
 }
 
 impl Attempt {
-    /// One of which nothing else is known.
+    /// Creates an attempt without output or version.
     pub(crate) fn at(node: &str, end: End, at_ms: u64) -> Attempt {
         let (node, address) = (node.to_owned(), String::new());
         Attempt { node, end, at_ms, paused: false, address, token: 0, version: 0 }
     }
 
-    /// Where its output is, if it has begun: the node's address, and the name of the run.
+    /// Returns the node address and run name that locate the output, if the run started.
     pub fn output(&self, job: &str, task: u32) -> Option<(String, String)> {
         let begun = !self.address.is_empty() && !matches!(self.end, End::NotStarted { .. });
         begun.then(|| (self.address.clone(), crate::work::run_name(job, task, self.token)))
@@ -261,83 +261,83 @@ impl fmt::Display for Attempt {
     }
 }
 
-/// What became of a task. One that never had a place has no record.
+/// A task's state and history. A task that was never placed has no record.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct TaskRecord {
-    /// How it is.
+    /// The current state.
     pub state: TaskState,
-    /// Runs before this one that came to nothing, the latest last.
+    /// Earlier runs, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub before: Vec<Attempt>,
-    /// How often its node was lost.
+    /// The number of runs lost with their node.
     #[serde(default)]
     pub lost: u32,
-    /// Of a program that stays up: its last run, if one has ended.
+    /// A service task's restart backoff, once a run has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub again: Option<Again>,
-    /// Of one that runs: since when it is well by its checks, Unix time, ms.
+    /// The time a running task's health checks began to pass, Unix time, ms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub healthy_ms: Option<u64>,
-    /// Of one that runs: why its checks fail, if they do.
+    /// The reason a running task's health checks fail, if they do.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub unwell: String,
 }
 
-/// How a task is.
+/// A task's lifecycle state.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum TaskState {
-    /// It waits for a place again.
+    /// Requeued and waiting for placement.
     Waiting,
-    /// It has a place and is about to begin.
+    /// Placed and about to start.
     Granted {
-        /// Where.
+        /// The node.
         node: String,
     },
-    /// It runs.
+    /// Running.
     Running {
-        /// Where.
+        /// The node.
         node: String,
-        /// The node's pages, its output among them.
+        /// The HTTP address that serves the output.
         address: String,
         /// The grant's fencing token.
         token: i64,
-        /// Since when.
+        /// The start time.
         since_ms: u64,
     },
-    /// It has ended and does not run again.
+    /// Finished, and will not run again.
     Ended {
-        /// Where it ran.
+        /// The node it ran on.
         node: String,
-        /// The node's pages, its output among them.
+        /// The HTTP address that serves the output.
         address: String,
         /// The grant's fencing token.
         token: i64,
-        /// When.
+        /// The end time.
         at_ms: u64,
-        /// How.
+        /// The outcome.
         end: End,
-        /// The last of what it wrote to its standard error.
+        /// The tail of its stderr.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         stderr: String,
-        /// How long it had its place, ms; 0: not known.
+        /// The time from placement to end, ms; 0 if unknown.
         #[serde(default, skip_serializing_if = "is_zero")]
         ran_ms: u64,
     },
 }
 
-/// Earlier runs that a task's record tells of.
+/// Maximum earlier runs kept in a task's record.
 const BEFORE_MAX: usize = 8;
 
 impl TaskRecord {
-    /// A task in this state that has a past, or none.
+    /// Creates a record in `state` that keeps the history of `before`.
     pub(crate) fn after(before: Option<&TaskRecord>, state: TaskState) -> TaskRecord {
         let (lost, again) = before.map_or((0, None), |b| (b.lost, b.again.clone()));
         let before = before.map_or_else(Vec::new, |b| b.before.clone());
         TaskRecord { state, before, lost, again, healthy_ms: None, unwell: String::new() }
     }
 
-    /// One more run came to nothing.
+    /// Appends an attempt to the history.
     pub(crate) fn and(mut self, attempt: Attempt) -> TaskRecord {
         self.lost += u32::from(attempt.end == End::NodeLost && !attempt.paused);
         self.before.push(attempt);
@@ -346,7 +346,8 @@ impl TaskRecord {
         self
     }
 
-    /// The same, if some of what counts as a lost node was none.
+    /// Reclassifies the node losses matched by `paused` as stalls. Returns `None` if nothing
+    /// changes.
     pub(crate) fn without_pauses(&self, paused: impl Fn(&Attempt) -> bool) -> Option<TaskRecord> {
         let mut record = self.clone();
         let wrong = |a: &&mut Attempt| a.end == End::NodeLost && !a.paused && paused(a);
@@ -359,7 +360,7 @@ impl TaskRecord {
 }
 
 pub(crate) fn encode<T: Serialize>(record: &T) -> bytes::Bytes {
-    // Its maps have names as keys, and nothing else in a record can fail.
+    // Serialization cannot fail: all map keys are valid in JSON.
     serde_json::to_vec(record).unwrap_or_default().into()
 }
 

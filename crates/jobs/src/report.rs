@@ -1,34 +1,34 @@
-//! How the cluster's jobs are, as every member knows it from its own copy of the keys.
+//! Cluster-wide job status, which any member can compute from its local replica.
 
 use crate::{End, JobRecord, TaskState, View};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use synod_schedule::{Amounts, hopeless, left, why};
 
-/// Jobs that a report tells of, the latest.
+/// Maximum jobs in a report; the newest are kept.
 const JOBS_MAX: usize = 200;
-/// Jobs of which it says why they wait.
+/// Maximum pending jobs that get an explanation.
 const WHY_MAX: usize = 20;
 
-/// How jobs are.
+/// The status of nodes, queues and jobs.
 #[derive(Serialize, Clone, PartialEq, Debug, Default)]
 pub struct Report {
-    /// What nodes offer.
+    /// Each node's capacity.
     pub nodes: Vec<NodeReport>,
-    /// Queues that have something, or settings.
+    /// Queues that hold resources or have settings.
     pub queues: Vec<QueueReport>,
-    /// The latest first.
+    /// Jobs, newest first.
     pub jobs: Vec<JobReport>,
 }
 
-/// A node that takes jobs.
+/// A node that accepts jobs.
 #[derive(Serialize, Clone, PartialEq, Debug)]
 pub struct NodeReport {
     /// Its name.
     pub node: String,
-    /// What its machine has.
+    /// The machine's total resources.
     pub whole: Amounts,
-    /// What nobody has of that.
+    /// The unallocated resources.
     pub free: Amounts,
 }
 
@@ -37,7 +37,7 @@ pub struct NodeReport {
 pub struct QueueReport {
     /// Its name.
     pub queue: String,
-    /// What it has of the cluster, 0 to 1.
+    /// Its current share of the cluster, 0 to 1.
     pub share: f64,
 }
 
@@ -46,75 +46,75 @@ pub struct QueueReport {
 pub struct JobReport {
     /// Its name.
     pub job: String,
-    /// In a word.
+    /// A one-word status.
     pub state: &'static str,
     /// Its queue.
     pub queue: String,
     /// When it was submitted, Unix time, ms.
     pub submitted_ms: u64,
-    /// Tasks that wait.
+    /// Pending tasks.
     pub waiting: usize,
-    /// Tasks that run.
+    /// Running tasks.
     pub running: usize,
-    /// Those among them whose checks fail.
+    /// Running tasks whose health checks fail.
     pub unwell: usize,
-    /// Tasks that are done.
+    /// Succeeded tasks.
     pub done: usize,
-    /// Tasks that have failed.
+    /// Failed tasks.
     pub failed: usize,
-    /// Why it waits; empty: it does not, or too many do.
+    /// The reason it is pending; empty if it is not, or if too many jobs are.
     pub why: String,
 }
 
-/// Sums over all jobs.
+/// Totals over all jobs.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Load {
-    /// Nodes that take jobs.
+    /// Nodes that accept jobs.
     pub nodes: usize,
-    /// Tasks that have a place.
+    /// Placed tasks and reservations.
     pub running: usize,
-    /// Tasks, and programs, that wait for one.
+    /// Pending tasks and reservations.
     pub waiting: usize,
-    /// Since when the first of them does, Unix time, ms.
+    /// The time the oldest of them became pending, Unix time, ms.
     pub since_ms: Option<u64>,
-    /// The first jobs that no node could run, services before others, and what they lack.
+    /// The first few unschedulable jobs, services first, each with the reason.
     pub hopeless: Vec<(String, String)>,
-    /// Tasks that wait in all such jobs.
+    /// Pending tasks in all unschedulable jobs.
     pub hopeless_tasks: usize,
-    /// Services with an instance that ends again and again, and how.
+    /// Services with a crash-looping or unhealthy instance, each with a description.
     pub crashing: Vec<(String, String)>,
-    /// Instances that answer most requests with errors: their services, their names, and the requests.
+    /// Instances that fail most requests: service, instance name and request counts.
     pub failing: Vec<(String, String, crate::Answers)>,
-    /// Programs that stay up.
+    /// The status of each service.
     pub services: Vec<ServiceLoad>,
-    /// What all nodes have.
+    /// The cluster's total resources.
     pub whole: Amounts,
-    /// What nobody has of that.
+    /// The unallocated resources.
     pub free: Amounts,
-    /// What each queue has of the cluster, 0 to 1.
+    /// Each queue's current share of the cluster, 0 to 1.
     pub queues: Vec<(String, f64)>,
 }
 
-/// How a program that stays up is.
+/// The status of a service.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ServiceLoad {
     /// Its name.
     pub service: String,
-    /// How many instances it is to have.
+    /// The desired instance count.
     pub wanted: u32,
-    /// How many are well, whichever version they run.
+    /// Healthy instances of any version.
     pub well: usize,
-    /// Requests that balancers have open there, if one tells.
+    /// In-flight requests, if any balancer reports.
     pub open: Option<f64>,
 }
 
-/// Programs that stay up of which it is told how they are.
+/// Maximum services reported.
 const SERVICES_MAX: usize = 500;
-/// Hopeless jobs of which it is told what they lack.
+/// Maximum unschedulable jobs reported.
 const HOPELESS_MAX: usize = 5;
 
 impl View {
-    /// Tasks of a job that wait, run, are done and have failed.
+    /// Counts a job's pending, running, succeeded and failed tasks.
     pub fn counts(&self, job: &JobRecord) -> [usize; 4] {
         let mut counts = [0; 4];
         for number in 0..job.job.count {
@@ -124,7 +124,7 @@ impl View {
                 Some(TaskState::Granted { .. } | TaskState::Running { .. }) => 1,
                 Some(TaskState::Ended { .. }) if job.job.stays && !job.stopped => 0,
                 Some(TaskState::Ended { end, .. }) if end.is_success() => 2,
-                // That is how a service ends.
+                // Being stopped is a service's normal end.
                 Some(TaskState::Ended { end: End::Stopped, .. }) if job.job.stays => 2,
                 Some(TaskState::Ended { .. }) => 3,
             };
@@ -133,7 +133,7 @@ impl View {
         counts
     }
 
-    /// A job in a word, by these counts.
+    /// Returns a job's one-word status from its task counts.
     pub fn word(job: &JobRecord, [waiting, running, _, failed]: [usize; 4]) -> &'static str {
         match (waiting, running, failed) {
             (_, 1.., _) if job.stopped => "stopping",
@@ -145,7 +145,7 @@ impl View {
         }
     }
 
-    /// How the wanted jobs are.
+    /// Builds a report of the jobs that match `is_wanted`.
     pub fn report(&self, now_ms: u64, mut is_wanted: impl FnMut(&JobRecord) -> bool) -> Report {
         let state = self.state(now_ms);
         let left = left(&state);
@@ -207,11 +207,11 @@ impl View {
         stay.map(load).collect()
     }
 
-    /// Sums over all jobs.
+    /// Returns totals over all jobs.
     pub fn load(&self, now_ms: u64) -> Load {
         let state = self.state(now_ms);
         let left = left(&state);
-        // Nodes of one machine share it.
+        // Count a machine once, even if several nodes share it.
         let mut machines: Vec<&str> = Vec::new();
         let (mut whole, mut free) = (Amounts::default(), Amounts::default());
         for (offer, node) in state.offers.iter().zip(&left.nodes) {

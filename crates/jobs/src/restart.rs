@@ -1,36 +1,37 @@
-//! When a program that stays up runs again: a function of how its runs ended.
+//! Exponential backoff for restarting service tasks.
 
 use crate::job::is_zero;
 use serde::{Deserialize, Serialize};
 
-/// Whoever ran for so long ran well: its end counts as the first.
+/// A run this long resets the backoff.
 const WELL_MS: u64 = 600_000;
-/// The longest pause before a run.
+/// Maximum restart delay.
 const PAUSE_MAX_MS: u64 = 60_000;
 
-/// What is known of the last run of a task that runs again after each.
+/// A service task's restart backoff, with details of its last run.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Again {
-    /// The version of its service that it ran.
+    /// The service version of the last run.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub version: u64,
-    /// So many runs ended in a row, none of which had lasted.
+    /// The number of consecutive short runs.
     pub ends: u32,
-    /// The next one begins then at the earliest, Unix time, ms.
+    /// The earliest start of the next run, Unix time, ms.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub from_ms: u64,
-    /// The pages of the node where it ran, its output among them.
+    /// The HTTP address that serves the last run's output.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub address: String,
-    /// Its fencing token.
+    /// The last run's fencing token.
     #[serde(default)]
     pub token: i64,
-    /// The last of what it wrote to its standard error.
+    /// The tail of the last run's stderr.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub stderr: String,
 }
 
-/// The pause after so many ends in a row: none after the first, then 1, 2, 4 s and so on.
+/// Returns the delay after `ends` consecutive exits: none after the first, then 1, 2, 4 s and so
+/// on.
 fn pause_ms(ends: u32) -> u64 {
     match ends {
         0 | 1 => 0,
@@ -39,7 +40,7 @@ fn pause_ms(ends: u32) -> u64 {
 }
 
 impl Again {
-    /// One more run of a version has ended, after so long.
+    /// Returns the backoff after a run of `version` that lasted `ran_ms`.
     pub(crate) fn after(before: Option<&Again>, version: u64, ran_ms: u64, at_ms: u64) -> Again {
         let same = |before: &&Again| ran_ms < WELL_MS && before.version == version;
         let in_a_row = before.filter(same).map_or(0, |before| before.ends);
@@ -47,10 +48,10 @@ impl Again {
         Again { version, ends, from_ms: at_ms.saturating_add(pause_ms(ends)), ..Again::default() }
     }
 
-    /// How long it is until the next run may begin, ms.
+    /// Returns the remaining delay, ms.
     pub fn left_ms(&self, now_ms: u64) -> u64 {
         let left = self.from_ms.saturating_sub(now_ms);
-        // No pause is longer: the clock of the node that wrote it goes wrong.
+        // A longer delay means that the writer's clock is wrong.
         if left > PAUSE_MAX_MS { 0 } else { left }
     }
 }

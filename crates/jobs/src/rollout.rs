@@ -1,7 +1,8 @@
-//! How a service comes from one version to the next without a gap: a function of what is known.
+//! Zero-downtime rolling updates, computed from a snapshot.
 //!
-//! A service with N instances has the tasks 0 to N-1. While it is updated, task N runs the new version
-//! beside them. When that is well, the others follow one by one: each leaves when N others are well.
+//! A service with N instances has tasks 0 to N-1. During a rollout, an extra task N runs the new
+//! version as a canary. Once the canary is healthy, the others are replaced one by one, each when N
+//! others are healthy.
 
 use crate::answers::Compared;
 use crate::decide::{Step, leaves};
@@ -15,71 +16,71 @@ use std::collections::BTreeMap;
 use synod_base::planted;
 use synod_client::{Change, Condition};
 
-/// Between a service's name and its version, where that is for whom an instance makes room.
+/// Separates service name and version in the preemptor name of a replaced instance.
 pub(crate) const VERSION: &str = ", version ";
-/// A version whose instance ended so often in a row is a bad one.
+/// Consecutive exits of one instance that fail a version.
 const ENDS_MAX: u32 = 3;
-/// So many versions that were well are kept, and fewer if they are large, bytes.
+/// Limits on the history of healthy versions: count and total bytes.
 const PAST_MAX: usize = 10;
 const PAST_BYTES_MAX: usize = 256 << 10;
-/// Services of which it is told that they crash.
+/// Maximum crashing services reported.
 const CRASHING_MAX: usize = 5;
-/// So is one whose instance runs for so long and is not well.
+/// An instance that is not healthy this long after starting fails its version.
 const WELL_WITHIN_MS: u64 = 300_000;
-/// One whose checks fail for so long after its start is told of.
+/// An instance whose checks fail this long after starting is reported.
 const SICK_MS: u64 = 30_000;
-/// The first instance of a new version is well for so long before others follow.
+/// Time the canary must be healthy before other instances are replaced.
 const STEADY_MS: u64 = 5_000;
-/// And for so long if it may fail more requests than the old one.
+/// Replaces `STEADY_MS` while the canary's error rate is suspicious.
 const DOUBTED_MS: u64 = 30_000;
 
-/// What the instances of a service are to run, and how far that is.
+/// A service's desired version and rollout progress.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug, Default)]
 pub struct Rollout {
-    /// The version's number; 0: the job is no service.
+    /// The version number; 0 for a batch job.
     pub version: u64,
-    /// Not all instances have been well with it yet.
+    /// Whether the rollout is in progress: not all instances have been healthy on this version yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub open: bool,
-    /// What they ran before, and run again if this version is a bad one.
+    /// The version to roll back to if this one fails.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub before: Option<Box<Version>>,
-    /// The last version that was given up.
+    /// The last version that was rolled back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed: Option<Failed>,
-    /// Earlier versions that were well, the latest first.
+    /// Earlier healthy versions, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub past: Vec<Version>,
 }
 
-/// What a service ran.
+/// A version of a service.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
 pub struct Version {
     /// Its number.
     pub number: u64,
-    /// The job as it was.
+    /// The job spec of that version.
     pub job: Job,
 }
 
-/// Why a version is a bad one.
+/// The reason a version failed.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Failed {
-    /// Its number.
+    /// The version number.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub version: u64,
-    /// The task that showed it.
+    /// The task that failed.
     pub task: u32,
-    /// Where that ran last; empty: no single task showed it.
+    /// The node it last ran on; empty if no single task was at fault.
     pub node: String,
-    /// What became of it.
+    /// A description of the failure.
     pub why: String,
-    /// Its last words.
+    /// The tail of the task's stderr.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub stderr: String,
 }
 
 impl Failed {
-    /// What was wrong with a version of this service, and where.
+    /// Describes the failure and where it occurred.
     pub fn words(&self, job: &str) -> String {
         let Failed { task, node, why, .. } = self;
         if node.is_empty() { why.clone() } else { format!("{job}/{task} at {node}: {why}") }
@@ -91,11 +92,11 @@ impl Rollout {
         self.version == 0
     }
 
-    /// All instances have been well with this version, which runs this.
+    /// Completes the rollout of `job` and moves the previous version to the history.
     fn close(&mut self, job: &Job) {
         self.open = false;
         let differs = |before: &Version| before.job.as_large_as(job) != *job;
-        // Who goes back does not mean the same, begun anew.
+        // A mere restart is not a useful rollback target.
         if let Some(before) = self.before.take().filter(|before| differs(before)) {
             self.past.insert(0, *before);
         }
@@ -107,22 +108,22 @@ impl Rollout {
         self.past.truncate(fits.count());
     }
 
-    /// The number of the next version: none has two meanings.
+    /// Returns the next version number. Numbers are never reused.
     fn next(&self) -> u64 {
         self.version.max(self.failed.as_ref().map_or(0, |failed| failed.version)) + 1
     }
 }
 
 impl JobRecord {
-    /// A job that begins, in place of one that has ended.
+    /// Creates the record of a new job, replacing the finished job `was`.
     pub(crate) fn begins(job: &Job, was: Option<&JobRecord>, now_ms: u64) -> JobRecord {
         let version = if job.stays { was.map_or(1, |was| was.rollout.next()) } else { 0 };
         let rollout = Rollout { version, open: job.stays, ..Rollout::default() };
         JobRecord { job: job.to_keep(), submitted_ms: now_ms, stopped: false, rollout }
     }
 
-    /// A service that runs on as another one. If only its count differs, it stays the same version,
-    /// unless all instances are to begin anew.
+    /// Returns the record after updating a running service to `job`. A change of size alone keeps
+    /// the version, unless `anew` forces a restart.
     pub(crate) fn becomes(&self, job: &Job, anew: bool, now_ms: u64) -> JobRecord {
         let job = job.to_keep();
         if !anew && job.as_large_as(&self.job) == self.job {
@@ -136,7 +137,7 @@ impl JobRecord {
         JobRecord { job, submitted_ms: now_ms, stopped: false, rollout }
     }
 
-    /// What it ran before runs again.
+    /// Returns the record after rolling back the failed version.
     fn returns(&self, failed: Failed) -> Option<JobRecord> {
         let before = self.rollout.before.as_ref()?;
         let job = before.job.as_large_as(&self.job);
@@ -147,7 +148,7 @@ impl JobRecord {
 }
 
 impl JobRecord {
-    /// What it ran before a change runs again. An update that is under way is given up.
+    /// Returns the record after a manual rollback, abandoning any rollout in progress.
     pub(crate) fn reverts(&self, to: Option<u64>, now_ms: u64) -> Result<JobRecord, String> {
         let Rollout { version, open, before, past, .. } = &self.rollout;
         let name = &self.job.name;
@@ -170,13 +171,13 @@ impl JobRecord {
     }
 }
 
-/// A task that has a place.
+/// A placed task of a service.
 struct Instance<'a> {
     number: u32,
     place: &'a Place,
     grant: &'a Known<Grant>,
     record: Option<&'a TaskRecord>,
-    /// Its node is to be empty.
+    /// Whether its node is draining.
     drained: bool,
 }
 
@@ -185,30 +186,30 @@ impl Instance<'_> {
         self.grant.record.leave.is_some()
     }
 
-    /// Since when it is well, if it is and stays.
+    /// Returns the time it became healthy, unless it is unhealthy or stopping.
     fn well_ms(&self) -> Option<u64> {
         let record = self.record.filter(|_| !self.leaves())?;
         match record.state {
-            // A record of an earlier run says nothing of this one.
+            // Ignore the record of an earlier run.
             TaskState::Running { token, .. } if token == self.grant.created => record.healthy_ms,
             _ => None,
         }
     }
 }
 
-/// How long until so long after that time, ms. Clocks that go wrong do not make it longer.
+/// Returns the time left until `since_ms + long_ms`. Clock skew cannot extend it beyond `long_ms`.
 fn left_ms(since_ms: u64, long_ms: u64, now_ms: u64) -> u64 {
     let left = since_ms.saturating_add(long_ms).saturating_sub(now_ms);
     if left > long_ms { 0 } else { left }
 }
 
 impl View {
-    /// The services that are to stay up.
+    /// Returns the services that have not been stopped.
     fn services(&self) -> impl Iterator<Item = (&String, &Known<JobRecord>)> {
         self.jobs.iter().filter(|(_, known)| known.record.job.stays && !known.record.stopped)
     }
 
-    /// What runs of all services.
+    /// Returns the instances of each service.
     fn instances(&self) -> BTreeMap<&str, Vec<Instance<'_>>> {
         let mut all: BTreeMap<&str, Vec<Instance<'_>>> =
             self.services().map(|(name, _)| (&**name, Vec::new())).collect();
@@ -223,7 +224,7 @@ impl View {
         all
     }
 
-    /// How many tasks each service has now: one more than it says while it is updated.
+    /// Returns each service's current task count, including a rollout's extra task.
     pub(crate) fn tasks_of_services(&self) -> BTreeMap<&str, u32> {
         let mut all = BTreeMap::new();
         for (name, instances) in self.instances() {
@@ -233,7 +234,7 @@ impl View {
         all
     }
 
-    /// How many instances of each service are well and stay, whichever version they run.
+    /// Counts each service's healthy instances of any version, excluding those that are stopping.
     pub(crate) fn serving(&self) -> BTreeMap<String, usize> {
         let serve = |instances: Vec<Instance<'_>>| {
             instances.iter().filter(|instance| instance.well_ms().is_some()).count()
@@ -242,20 +243,20 @@ impl View {
         all.map(|(name, instances)| (name.to_owned(), serve(instances))).collect()
     }
 
-    /// How many tasks of a job are to be shown: while a service is updated, one runs beside the others.
+    /// Returns the number of tasks to display, including a rollout's extra task.
     pub fn shown(&self, job: &JobRecord) -> u32 {
         let beside = job.job.stays && self.task(&job.job.name, job.job.count).is_some();
         job.job.count + u32::from(beside)
     }
 
-    /// The version that a service's instance runs, if it has a place.
+    /// Returns the version that an instance runs, if it is placed.
     pub fn version_of(&self, job: &str, number: u32) -> Option<u64> {
         let mut grants = self.grants.iter();
         let grant = grants.find(|((_, name, task), _)| name == job && *task == number);
         grant.map(|(_, grant)| grant.record.version)
     }
 
-    /// How many instances of a service run its version and are well.
+    /// Counts a service's healthy instances of the desired version.
     pub fn well(&self, job: &JobRecord) -> usize {
         let all = self.instances();
         let of_job = all.get(&*job.job.name).into_iter().flatten();
@@ -265,7 +266,7 @@ impl View {
         of_job.filter(well).count()
     }
 
-    /// What shows that the version of a service is a bad one.
+    /// Returns the evidence that a service's current version has failed, if any.
     pub fn failure(&self, job: &JobRecord, now_ms: u64) -> Option<Failed> {
         let version = job.rollout.version;
         let of_task = |number: u32| {
@@ -307,7 +308,8 @@ impl View {
         })
     }
 
-    /// Services with an instance that ends again and again, or whose checks fail, and how; the first of them.
+    /// Returns the first few services with a crash-looping or unhealthy instance, each with a
+    /// description.
     pub(crate) fn crashing(&self, now_ms: u64) -> Vec<(String, String)> {
         let of_job = |(name, known): (&String, &Known<JobRecord>)| {
             let version = known.record.rollout.version;
@@ -333,7 +335,8 @@ impl View {
         self.services().filter_map(of_job).take(CRASHING_MAX).collect()
     }
 
-    /// Since when a job's tasks wait: those of a service may have run for long before.
+    /// Returns the time a job's tasks became pending, which for a service can be long after
+    /// submission.
     pub(crate) fn waits_since(&self, job: &JobRecord) -> u64 {
         let waits = (0..job.job.count).filter(|number| job.job.stays && self.waits(job, *number));
         let ended = |number: u32| {
@@ -345,7 +348,7 @@ impl View {
         since.unwrap_or(job.submitted_ms)
     }
 
-    /// When something is due with services though nothing is written, ms from now.
+    /// Returns the time until the next rollout timer fires, ms.
     pub(crate) fn rollout_next_ms(&self, now_ms: u64) -> Option<u64> {
         let changes = |known: &Known<JobRecord>, all: &[Instance<'_>]| {
             known.record.rollout.open || all.iter().any(|i| i.drained)
@@ -374,12 +377,13 @@ fn runs(job: &JobRecord, instance: &Instance<'_>) -> bool {
     instance.grant.record.version == job.rollout.version
 }
 
-/// Whether an instance can stay: it runs what is wanted, where it may.
+/// Returns whether an instance runs the desired version on a node that is not draining.
 fn stays(job: &JobRecord, instance: &Instance<'_>) -> bool {
     runs(job, instance) && !instance.drained
 }
 
-/// How many tasks a service has now: one more while instances make room for others, until all are well.
+/// Returns a service's current task count: one extra from the start of replacements until all
+/// instances are healthy.
 fn tasks(job: &JobRecord, instances: &[Instance<'_>]) -> u32 {
     let count = job.job.count;
     if job.job.once && !planted("service: an update makes one too many") {
@@ -392,7 +396,7 @@ fn tasks(job: &JobRecord, instances: &[Instance<'_>]) -> u32 {
     count + u32::from(old || !all_well && instances.iter().any(beside))
 }
 
-/// What is to be written now, for each service.
+/// Returns the rollout transactions of all services.
 pub(crate) fn steps(view: &View, now_ms: u64) -> Vec<Step> {
     let all = view.instances();
     let mut moving = view.is_moving_one();
@@ -417,7 +421,7 @@ fn written(known: &Known<JobRecord>, record: &JobRecord, event: Event) -> Step {
     }
 }
 
-/// An update that is over, and what is left of tasks that are too many.
+/// Completes or rolls back a rollout, and removes surplus tasks and their records.
 fn goes_on(
     view: &View,
     known: &Known<JobRecord>,
@@ -468,8 +472,8 @@ fn goes_on(
     steps
 }
 
-/// The next instance that makes room for one of the new version, if its time has come.
-/// `moving`: an instance of a `once` service is leaving a drained node.
+/// Stops the next instance that is due for replacement, if any. `moving` is set while an instance
+/// of a `once` service is leaving a draining node.
 fn next(
     view: &View,
     known: &Known<JobRecord>,
@@ -487,9 +491,9 @@ fn next(
     let old = || instances.iter().filter(|i| !stays(record, i) && !i.leaves());
     let enough = instances.iter().filter(|i| i.well_ms().is_some()).count() > count as usize
         || planted("service: an old instance does not wait for the next");
-    // Nobody misses one that is not well.
+    // Replace unhealthy instances first, since they serve no traffic.
     let next = match instances.iter().any(proven) {
-        // There is never one more: each ends before its next one begins, and the others serve meanwhile.
+        // No extra task: each instance stops before its replacement starts, while the others serve.
         _ if record.job.once => {
             let waits = |i: &Instance<'_>| i.leaves() || stays(record, i) && !proven(i);
             let all_there = instances.len() == count as usize && !instances.iter().any(waits);
@@ -501,15 +505,15 @@ fn next(
             found
         }
         true => old().find(|i| i.well_ms().is_none()).or_else(|| old().next().filter(|_| enough)),
-        // The one beside the others shows how a version is: an earlier one is in the way of this one. And
-        // what is not well can as well begin elsewhere.
+        // A canary of an earlier version blocks this version's canary. An unhealthy instance on a
+        // draining node can also move at once.
         false => old().find(|i| {
             let is_beside = i.number >= count && !runs(record, i);
             is_beside && enough || i.well_ms().is_none() && (is_beside || runs(record, i))
         }),
     }?;
     let (job, version) = (record.job.name.clone(), record.rollout.version);
-    // It waits again when it has ended, as any task does that made room.
+    // Like any preempted task, the instance is requeued once it has stopped.
     let moved = runs(record, next);
     let by = if moved { DRAINED.into() } else { format!("{job}{VERSION}{version}") };
     let mut step = leaves(next.place, next.grant, Leave::Preempted { by });

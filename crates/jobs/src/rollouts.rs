@@ -1,5 +1,5 @@
-//! Services that are updated, by the scheduler's own decisions over keys in memory: instances are
-//! never too few, a bad version goes, and all ends as it was asked for.
+//! Rollout tests that run the real scheduler on an in-memory keyspace. They check that capacity
+//! never drops, bad versions roll back, and services converge.
 
 use crate::decide::decide;
 use crate::fate::{self, Ran, Reruns, Run};
@@ -12,25 +12,25 @@ use std::collections::BTreeMap;
 use synod_client::{Change, Condition};
 
 const NODES: u32 = 3;
-/// An instance is well so long after it has begun, ms.
+/// The time an instance takes to become healthy, ms.
 const WELL_AFTER: u64 = 700;
 const STEP: u64 = 200;
 
-/// What a program does.
+/// The behavior of a simulated program.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Program {
     Good,
     Crashes,
-    /// It runs, and its checks never pass.
+    /// Runs, but never passes its health checks.
     NeverWell,
 }
 
 pub(crate) struct World {
     pub keys: Keys,
     pub now: u64,
-    /// By the first word of a job's command.
+    /// Programs by name.
     programs: BTreeMap<String, Program>,
-    /// When the run with this token began, and what it runs.
+    /// The start time and command of each run, by task and token.
     runs: BTreeMap<(u32, i64), (u64, String)>,
     pub events: Vec<Event>,
 }
@@ -84,7 +84,7 @@ impl World {
         self.keys.put(keys::job("web"), encode(&record), 0);
     }
 
-    /// What its agent does with one instance.
+    /// Simulates the agent of one instance.
     fn runs(&mut self, (node, name, task): (String, String, u32), grant: &Known<Grant>) {
         let view = self.keys.view();
         let record = &view.jobs[&name].record;
@@ -125,7 +125,7 @@ impl World {
         assert!(self.keys.write(&[Condition::Created(grants, token)], changes));
     }
 
-    /// One moment; how many instances serve.
+    /// Advances one tick, and returns the number of serving instances.
     pub fn step(&mut self) -> usize {
         self.now += STEP;
         for step in decide(&self.keys.view(), self.now) {
@@ -144,7 +144,7 @@ impl World {
         view.grants.iter().filter(serves).count()
     }
 
-    /// Until all is as it was asked for; the fewest instances that served meanwhile.
+    /// Runs until the service converges. Returns the minimum number of serving instances.
     pub fn settle(&mut self) -> usize {
         let mut fewest = usize::MAX;
         for _ in 0..3_000 {
@@ -159,7 +159,7 @@ impl World {
         panic!("it does not come to its end: {:?}", self.record());
     }
 
-    /// Whether no node has more instances than it must.
+    /// Returns whether the instances are evenly spread over the nodes.
     fn is_spread(&self) -> bool {
         let view = self.keys.view();
         let on = |node: u32| view.grants.keys().filter(|(n, ..)| *n == format!("n{node}")).count();
@@ -167,7 +167,7 @@ impl World {
         (0..NODES).all(|node| on(node) <= most)
     }
 
-    /// What runs, by the tasks' numbers.
+    /// Returns the running commands, ordered by task number.
     pub fn commands(&self) -> Vec<String> {
         let view = self.keys.view();
         let mut all: Vec<_> =
@@ -192,7 +192,7 @@ fn an_update_has_all_instances_serve_all_the_time() {
         let updated = |event: &&Event| matches!(event, Event::Updated { version: 2, .. });
         assert_eq!(world.events.iter().filter(updated).count(), 1);
 
-        // The same again: nothing happens, unless it is asked for.
+        // Redeploying the same spec does nothing unless forced.
         let before = world.runs.len();
         world.deploy(&job("v2", count), false);
         world.settle();
@@ -203,7 +203,7 @@ fn an_update_has_all_instances_serve_all_the_time() {
     }
 }
 
-/// Of a program of which there must never be two there are none too many, whatever is deployed.
+/// A `once` service never exceeds its instance count, whatever is deployed.
 #[test]
 fn there_are_never_two_where_one_is_asked_for() {
     for count in [1, 3] {
@@ -219,7 +219,7 @@ fn there_are_never_two_where_one_is_asked_for() {
         }
         world.settle();
         assert_eq!(world.commands(), vec!["v1"; count as usize]);
-        // One node is emptied.
+        // Drain one node.
         let node = world.keys.view().grants.keys().next().expect("one runs").0.clone();
         world.keys.put(keys::drain(&node), encode(&Drain::default()), 0);
         for _ in 0..500 {
@@ -230,7 +230,7 @@ fn there_are_never_two_where_one_is_asked_for() {
     }
 }
 
-/// Whoever changes these rules breaks one of these tests.
+/// Checks that these tests catch the injected bugs.
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_found() {
@@ -269,7 +269,7 @@ fn a_bad_version_goes_and_the_good_one_stays() {
     }
 }
 
-/// Nobody waits for the end of a bad version: a better one takes its place, and so does what ran before.
+/// A new deployment or a rollback supersedes a stuck rollout at once.
 #[test]
 fn a_later_version_does_not_wait_for_an_update_that_hangs() {
     for taken_back in [false, true] {
@@ -290,7 +290,7 @@ fn a_later_version_does_not_wait_for_an_update_that_hangs() {
         }
         assert_eq!((world.settle().min(fewest), world.now - begun < 60_000), (3, true));
         assert_eq!(world.commands(), [if taken_back { "v1" } else { "v2" }; 3]);
-        // No number has two meanings.
+        // Version numbers are never reused.
         world.deploy(&job("v2", 3), true);
         assert!(world.record().rollout.version >= 5, "{:?}", world.record().rollout);
     }
@@ -314,7 +314,7 @@ fn who_goes_back_finds_another_version() {
     assert!(back(Some(77)).is_err_and(|why| why.contains("versions")));
 }
 
-/// The additional instance of an update goes at its end: those that stay are spread without it.
+/// Spreading ignores the rollout's extra instance, which is removed at the end.
 #[test]
 fn what_came_together_is_spread_by_an_update() {
     let mut world = World::new();
@@ -361,14 +361,14 @@ fn a_first_version_that_crashes_is_tried_again() {
     let crashing = view.load(world.now).crashing;
     assert!(crashing.len() == 1 && crashing[0].1.contains("exit code 7"), "{crashing:?}");
     assert!(record.rollout.open && world.runs.len() > 4, "{}", world.runs.len());
-    // A better one does not wait for the end of the pause.
+    // A new version skips the restart backoff.
     world.deploy(&job("v1", 1), false);
     let begun = world.now;
     world.settle();
     assert!(world.now - begun < 3_000, "{}", world.now - begun);
 }
 
-/// Others take the place of what runs on a node that is to be empty, before that ends.
+/// Instances on a draining node stop only after their replacements run.
 #[test]
 fn a_node_is_empty_and_nobody_missed_it() {
     for count in [1, 3, 6] {
@@ -387,7 +387,7 @@ fn a_node_is_empty_and_nobody_missed_it() {
         let moved = |event: &&Event| matches!(event, Event::Moved { .. });
         assert_eq!(world.events.iter().filter(moved).count(), here);
         assert_eq!(world.record().rollout.version, 1);
-        // It takes some again, and nothing moves for that.
+        // Ending the drain makes the node schedulable, but moves nothing back.
         world.keys.write(&[], vec![Change::Delete(keys::drain(&node))]);
         let runs = world.runs.len();
         world.settle();

@@ -1,4 +1,4 @@
-//! The scheduler: the node that holds the office decides.
+//! The scheduler loop, run by the node that holds the leader lock.
 
 use crate::decide::{Step, decide};
 use crate::measure::{self, Queries};
@@ -9,14 +9,14 @@ use std::time::Duration;
 use synod_client::{Client, Error, Lock, LockOptions, Session};
 use tokio::sync::watch;
 
-/// Pause after something could not be read or written.
+/// Delay before retrying a failed read or write.
 const AFTER_FAILURE: Duration = Duration::from_millis(200);
 const AFTER_REFUSAL: Duration = Duration::from_secs(10);
-/// How long the answer to a transaction is waited for. Nobody knows whether a later one was
-/// made, and its conditions keep it from doing harm.
+/// Transaction timeout. A timed-out transaction may still commit, but its conditions make that
+/// harmless.
 const WRITE_WITHIN: Duration = Duration::from_secs(5);
 
-/// Waits for the office and decides, as long as the session lives.
+/// Campaigns for leadership and schedules, until the session ends.
 pub(crate) async fn run(client: &Client, session: &Session, settings: &NodeSettings) {
     let node = &*settings.name;
     loop {
@@ -36,7 +36,7 @@ pub(crate) async fn run(client: &Client, session: &Session, settings: &NodeSetti
             Err(e) => {
                 tracing::warn!(error = %e, "the office that places jobs was not reached");
                 if matches!(e, Error::Refused(_)) {
-                    // A right that is missing is not given at once.
+                    // A missing permission is unlikely to be granted soon.
                     tokio::time::sleep(AFTER_REFUSAL).await;
                 }
             }
@@ -45,14 +45,14 @@ pub(crate) async fn run(client: &Client, session: &Session, settings: &NodeSetti
     }
 }
 
-/// Decides whenever something has changed, until the office is lost.
+/// Runs a scheduling round on every change, until leadership is lost.
 async fn lead(client: &Client, office: &Lock, queries: &watch::Sender<Queries>) {
-    // Read after the office was taken, so all that others gave out is in it.
+    // Created after winning the lock, so it includes all grants of earlier leaders.
     let mut mirror = client.mirror(keys::ROOT);
-    // Until when its own writes are still on their way back.
+    // The revision of our last write, which the mirror must reach first.
     let mut written = 0;
     let mut sizes = Sizes::default();
-    // When a task's pause is over nobody writes that.
+    // A timer, because no write marks the end of a backoff.
     let mut next = None;
     loop {
         let changed = tokio::select! {
@@ -76,14 +76,14 @@ async fn lead(client: &Client, office: &Lock, queries: &watch::Sender<Queries>) 
             Err(e) => {
                 tracing::warn!(error = %e, "jobs could not be placed, and are tried again");
                 tokio::time::sleep(AFTER_FAILURE).await;
-                // Nobody knows what was written.
+                // The outcome of the write is unknown.
                 mirror = client.mirror(keys::ROOT);
             }
         }
     }
 }
 
-/// Returns after that time; never, if there is none.
+/// Sleeps for `pause`, or forever if it is `None`.
 async fn after(pause: Option<Duration>) {
     match pause {
         Some(pause) => tokio::time::sleep(pause).await,
@@ -91,11 +91,11 @@ async fn after(pause: Option<Duration>) {
     }
 }
 
-/// What a turn has come to.
+/// The result of a scheduling round.
 struct Turn {
     /// The revision of its last write.
     written: i64,
-    /// When the next is due though nothing is written.
+    /// The delay until the next timer-driven round.
     next: Option<Duration>,
 }
 
@@ -112,7 +112,7 @@ async fn turn(
     for Step { events, conditions, changes } in steps {
         let write = client.write_if(conditions, changes, Some(office.sequencer()));
         let late = |_| Error::Unavailable("no answer in time".into());
-        // What has changed meanwhile is on its way, and another turn comes with it.
+        // If a condition failed, the conflicting change triggers another round.
         if let Some(at) = tokio::time::timeout(WRITE_WITHIN, write).await.map_err(late)?? {
             written = written.max(at);
             events.iter().for_each(Event::tell);

@@ -1,5 +1,5 @@
-//! A task as an instance of a service: registered by its node's agent while it runs, and checked. It
-//! leaves the registry before it is asked to end, and has time for the requests that it has.
+//! Registers and health-checks a task as a service instance. Before the task is stopped, its
+//! connections are drained and it is deregistered.
 
 use std::time::{Duration, Instant};
 use synod_agent::check::{Check, CheckFlags, Passed};
@@ -10,82 +10,82 @@ use synod_coord::{Health, ServiceMode};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-/// How long the cluster keeps an instance without a sign of life from its node: as long as the node.
+/// The TTL of a registration, equal to that of the node's session.
 const TTL: Duration = Duration::from_secs(6);
-/// Pause before a call to the cluster is made again.
+/// Delay before retrying a cluster request.
 const AFTER_FAILURE: Duration = Duration::from_millis(200);
-/// How long the cluster is waited for when an instance leaves.
+/// Timeout for deregistering.
 const CLOSE_WITHIN: Duration = Duration::from_secs(2);
-/// Balancers hear within that time that an instance has left.
+/// The time balancers need to learn that an instance is draining.
 const HEARD_WITHIN: Duration = Duration::from_secs(1);
-/// How often it is looked whether anybody is connected.
+/// Poll interval for open connections.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Where the system lists connections.
+/// The kernel's TCP socket tables.
 const CONNECTIONS: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
-/// A check that goes on failing is told of again after so long, if it says something else.
+/// Minimum interval between reports of a failing check whose error has changed.
 const TOLD_EVERY: Duration = Duration::from_secs(10);
-/// What is kept of the reason why a check fails, characters.
+/// Maximum length of a health check error, characters.
 const WHY_MAX: usize = 200;
-/// How an established connection is marked there, and a socket that listens.
+/// State codes in the socket tables.
 const ESTABLISHED: &str = "01";
 const LISTENS: &str = "0A";
 
-/// What is registered.
+/// The parameters of a registration.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Plan {
     pub service: String,
     pub instance: String,
-    /// The version of its service that it runs.
+    /// The service version.
     pub version: u64,
-    /// Where it listens.
+    /// The host and port it listens on.
     pub host: String,
     pub port: u16,
-    /// What is asked for by a check; none: it is enough that the port accepts connections.
+    /// The HTTP health check path, or `None` for a TCP check.
     pub path: Option<String>,
 }
 
-/// A name as the registry takes it.
+/// Returns an instance name that is valid in the registry.
 pub(crate) fn instance_name(task: u32, node: &str) -> String {
     let plain = |c: char| if c.is_ascii_graphic() && c != '/' { c } else { '-' };
     let node: String = node.chars().map(plain).take(100).collect();
     format!("{task}@{node}")
 }
 
-/// The host in a node's address.
+/// Extracts the host from a node's address.
 pub(crate) fn host_of(address: &str) -> String {
     let plain = address_of(address);
     let host = plain.rsplit_once(':').map_or(plain, |(host, _)| host);
     if host.is_empty() { "127.0.0.1".into() } else { host.into() }
 }
 
-/// Whether an instance is well: what is wrong, if it is known not to be. Nothing is, at first.
+/// An instance's health: `None` until known, then `Ok` or the check's error.
 pub(crate) type Checked = Option<Result<(), String>>;
 
-/// An instance, for as long as its task runs.
+/// A handle to a running task's registration.
 pub(crate) struct Instance {
     port: u16,
     health: watch::Receiver<Checked>,
-    /// It was well once, so somebody may wait for an answer.
+    /// Whether it was ever healthy, and so may have requests in flight.
     served: bool,
     stop: watch::Sender<Stop>,
     agent: JoinHandle<Option<Session>>,
 }
 
-/// What an instance's agent is told.
+/// A command to the registration task.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stop {
     No,
-    /// It gets no new requests.
+    /// Stop receiving new requests.
     Drains,
-    /// It leaves the registry.
+    /// Deregister.
     Leaves,
-    /// It stays there, and another agent goes on.
+    /// Stay registered for the next agent.
     Stays,
 }
 
 impl Instance {
-    /// Registers it, and goes on doing so whatever becomes of its sessions. `served`: it was well under an
-    /// earlier agent, whose registration may still be there.
+    /// Registers the instance and keeps it registered across session loss. `served` means it was
+    /// healthy under a previous agent, whose registration may still exist.
     pub fn begin(client: Client, plan: Plan, served: bool) -> Instance {
         let (port, at) = (plan.port, format!("{}:{}", plan.host, plan.port));
         let check = match &plan.path {
@@ -103,16 +103,17 @@ impl Instance {
         Instance { port, health, served, stop, agent: tokio::spawn(agent.run()) }
     }
 
-    /// Leaves it as it is, for another agent. Gives its session, which is renewed until it is dropped.
+    /// Hands the registration over to the next agent. Returns its session, which is renewed until
+    /// dropped.
     pub async fn stay(self) -> Option<Session> {
         let _ = self.stop.send(Stop::Stays);
         self.agent.await.ok().flatten()
     }
 
-    /// Whether its checks pass, when that has changed.
+    /// Waits for the instance's health to change.
     pub async fn news(&mut self) -> Checked {
         if self.health.changed().await.is_err() {
-            // Its agent has ended, since it leaves.
+            // The registration task has exited because the instance is stopping.
             std::future::pending::<()>().await;
         }
         let checked = self.health.borrow_and_update().clone();
@@ -120,8 +121,8 @@ impl Instance {
         checked
     }
 
-    /// Takes it out of the registry. If it had requests, it gets no more before, and has so long at most
-    /// to answer. (What balancers do not find in the registry they take for lost, and ask others.)
+    /// Deregisters the instance, first draining it for at most `within` if it has served. Balancers
+    /// treat a deregistered instance as lost and retry its requests elsewhere.
     pub async fn leave(self, within: Duration) {
         if self.served || *self.health.borrow() == Some(Ok(())) {
             let _ = self.stop.send(Stop::Drains);
@@ -144,7 +145,7 @@ fn has_socket(port: u16, state: &str) -> bool {
     CONNECTIONS.iter().any(|file| sockets(&read(file), port, state) > 0)
 }
 
-/// Sockets with this port and state, of a list as the system has it.
+/// Counts the sockets with this local port and state in a kernel socket table.
 fn sockets(list: &str, port: u16, state: &str) -> usize {
     let of_port = |line: &&str| {
         let mut words = line.split_whitespace().skip(1);
@@ -159,7 +160,7 @@ fn options(name: &str) -> SessionOptions {
     SessionOptions { ttl: TTL, grace: Duration::MAX, ..SessionOptions::named(name) }
 }
 
-/// Renews a session that holds no locks, and goes on doing so.
+/// Resumes and keeps renewing a session that holds no locks.
 pub(crate) async fn resume(
     client: &Client,
     id: i64,
@@ -168,11 +169,11 @@ pub(crate) async fn resume(
     client.resume_session(LeftSession { id, acquisitions: 0 }, options).await
 }
 
-/// What keeps an instance registered.
+/// The background task that keeps an instance registered.
 struct Agent {
     client: Client,
     plan: Plan,
-    /// It has yet to look for the registration of an earlier agent.
+    /// Whether it still has to look for a previous agent's registration.
     resumes: bool,
     record: InstanceRecord,
     results: mpsc::Receiver<Result<Passed, String>>,
@@ -234,11 +235,11 @@ impl Agent {
         }
     }
 
-    /// Registers a session, and tells of each change, until it is over.
+    /// Keeps the registration up to date until `session` ends.
     async fn live(&mut self, session: &Session) {
         let Plan { service, instance, .. } = &self.plan;
         let mut told = self.stopped.clone();
-        // One that begins does not fail yet: nobody has to know of it before it is well.
+        // A starting instance is not failing, so register it only once it is healthy.
         let (mut known, mut said) = (self.record.healthy.is_none(), String::new());
         let mut told_at = Instant::now();
         loop {
@@ -247,18 +248,18 @@ impl Agent {
                     Ok(()) => {
                         known = true;
                         if self.record.active {
-                            // Only now it gets requests.
+                            // Report healthy only now that the instance can receive requests.
                             self.tell.send_replace(Some(Ok(())));
                         }
                     }
                     Err(Error::SessionOver) => return,
-                    // The cluster hears it later. Who has its table goes on.
+                    // Retry later. Balancers keep using their cached tables.
                     Err(Error::Unavailable(_)) => {
                         tokio::time::sleep(AFTER_FAILURE).await;
                         continue;
                     }
                     Err(e) => {
-                        // An instance of the same name may have to end first.
+                        // An old instance of the same name may have to expire first.
                         let why = e.to_string();
                         if why != said {
                             tracing::warn!(
@@ -307,7 +308,7 @@ impl Agent {
     }
 }
 
-/// Why a check has failed, with what people do wrong most.
+/// Returns a health check's error, with a hint for the most common mistakes.
 fn why_not(result: Result<(), String>, port: u16) -> String {
     let mut why: String = result.err().unwrap_or_default().chars().take(WHY_MAX).collect();
     if why.ends_with("refused") || why.contains("refused (os error") {

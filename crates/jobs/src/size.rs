@@ -1,9 +1,9 @@
-//! How many instances a service has, by its open requests, its latency and its query: a function of
-//! what is told, and of what was wanted in the last minutes.
+//! Autoscaling by in-flight requests, latency and custom queries, computed from current reports and
+//! recent recommendations.
 //!
 //! **Invariants**
-//! - `min <= count <= max`, whatever is told.
-//! - A service never shrinks while no balancer tells of requests, nor before it was watched for
+//! - `min <= count <= max`, whatever is reported.
+//! - A service never scales down while no balancer reports, nor before it has been observed for
 //!   [`CALM_MS`].
 
 use crate::decide::Step;
@@ -16,36 +16,36 @@ use std::collections::{BTreeMap, VecDeque};
 use synod_base::planted;
 use synod_client::{Change, Client, Condition, Error};
 
-/// Within that time a service grows to the double at most.
+/// A service at most doubles within this time.
 const DOUBLE_MS: u64 = 15_000;
-/// It shrinks to the most that was wanted within that time.
+/// The stabilization window: a service scales down only to the highest recommendation within it.
 const CALM_MS: u64 = 300_000;
-/// How often sizes are looked at, though nothing is written.
+/// The interval between evaluations when no key changes.
 const LOOK_EVERY_MS: u64 = 5_000;
-/// Differences of less than a tenth are not followed.
+/// Relative differences up to this are ignored.
 const SLACK: f64 = 0.1;
-/// Open requests that one instance is to have, if nobody says how many.
+/// The default target of in-flight requests per instance.
 pub const REQUESTS: u32 = 20;
 
-/// How many instances a service may have, and when it needs more.
+/// A service's autoscaling policy.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
 pub struct Scaling {
-    /// At least so many.
+    /// The minimum instance count.
     pub min: u32,
-    /// At most so many.
+    /// The maximum instance count.
     pub max: u32,
-    /// Open requests that one instance is to have.
+    /// The target of in-flight requests per instance.
     pub requests: u32,
-    /// 95 of 100 answers are to begin within that time, ms.
+    /// The target for the 95th percentile of the time to first byte, ms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latency_ms: Option<u32>,
-    /// What it follows besides: the largest wish counts.
+    /// An additional custom metric. The highest recommendation wins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub measure: Option<Measure>,
 }
 
 impl Scaling {
-    /// Refuses what cannot be, in words for who asked for it.
+    /// Validates the policy. Errors are user-facing messages.
     pub(crate) fn check(&self) -> Result<(), String> {
         let Scaling { min, max, requests, latency_ms, measure } = self;
         if *min == 0 || min > max || *max > TASKS_MAX {
@@ -63,43 +63,43 @@ impl Scaling {
         }
     }
 
-    /// The nearest number that it allows.
+    /// Clamps `count` to the allowed range.
     pub fn within(&self, count: u32) -> u32 {
         count.clamp(self.min, self.max)
     }
 
-    /// How many instances so much needs, beside those that there are.
+    /// Rounds a fractional recommendation up, or keeps `count` if it is within the tolerance.
     fn wanted(&self, exactly: f64, count: u32) -> u32 {
         let differs = (exactly - f64::from(count)).abs() > SLACK * f64::from(count)
             || planted("size: small differences count");
-        // More than any service has is as good as the most.
+        // Cap the value before the cast.
         let wanted = if differs { exactly.ceil().min(f64::from(TASKS_MAX)) as u32 } else { count };
         self.within(wanted)
     }
 }
 
-/// Instances with errors that the diagnosis is told of.
+/// Maximum failing instances reported to the diagnosis.
 const FAILING_MAX: usize = 5;
 
-/// What a balancer tells, for as long as its session lives.
+/// A balancer's load report. Expires with the balancer's session.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug, Default)]
 pub struct BalancerLoad {
-    /// Requests that it had open at each service: the mean of the last 30 s.
+    /// In-flight requests per service, averaged over the last 30 s.
     pub open: BTreeMap<String, f64>,
-    /// How each service has answered in the last 15 s, if that was often enough to say.
+    /// Latency per service over the last 15 s, if there were enough samples.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub latency: BTreeMap<String, Latency>,
-    /// By service and version: the requests of the last 30 s, as far as several versions served.
+    /// Request counts of the last 30 s by service and version, while several versions served.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub answers: BTreeMap<String, BTreeMap<u64, Answers>>,
-    /// By service and name: instances that have answered most requests of the last 30 s with a status from
-    /// 500 to 599.
+    /// Instances that answered most requests of the last 30 s with a 5xx status, by service and
+    /// instance name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub failing: BTreeMap<String, BTreeMap<String, Answers>>,
 }
 
 impl BalancerLoad {
-    /// Writes it under the balancer's name, bound to its session.
+    /// Publishes the report under the balancer's name, bound to its session.
     pub async fn tell(&self, client: &Client, balancer: &str, session: i64) -> Result<(), Error> {
         let put = Change::Put(keys::load(balancer), encode(self), session);
         client.write_if(Vec::new(), vec![put], None).await.map(drop)
@@ -107,16 +107,17 @@ impl BalancerLoad {
 }
 
 impl View {
-    /// Requests that all balancers have open at a service; `None`: no balancer tells.
+    /// Sums a service's in-flight requests over all balancers. Returns `None` if no balancer
+    /// reports.
     pub fn open_requests(&self, service: &str) -> Option<f64> {
         let told = self.loads.values().map(|load| load.record.open.get(service).copied());
-        // A number that is none counts for nothing.
+        // Ignore invalid values.
         let told = told.flatten().filter(|open| open.is_finite() && *open > 0.0);
         let is_told = !self.loads.is_empty() || planted("size: silence counts as no load");
         is_told.then_some(told.fold(0.0, |sum, open| sum + open))
     }
 
-    /// The first of [`BalancerLoad::failing`], summed over all balancers.
+    /// Returns the first few entries of [`BalancerLoad::failing`], summed over all balancers.
     pub(crate) fn failing(&self) -> Vec<(String, String, Answers)> {
         let mut sums: BTreeMap<(&String, &String), Answers> = BTreeMap::new();
         for (service, instances) in self.loads.values().flat_map(|load| &load.record.failing) {
@@ -129,12 +130,12 @@ impl View {
         first.map(|((service, instance), sum)| (service.clone(), instance.clone(), sum)).collect()
     }
 
-    /// When sizes are to be looked at again, ms from now.
+    /// Returns the time until the next autoscaling evaluation, ms.
     pub(crate) fn sizes_next_ms(&self) -> Option<u64> {
         self.scaled().next().map(|_| LOOK_EVERY_MS)
     }
 
-    /// The services whose size follows their load.
+    /// Returns the autoscaled services.
     fn scaled(&self) -> impl Iterator<Item = (&String, &Known<JobRecord>, Scaling)> {
         self.jobs
             .iter()
@@ -143,20 +144,21 @@ impl View {
     }
 }
 
-/// What was wanted of a service.
+/// A service's recent scaling recommendations.
 #[derive(Default)]
 struct Wishes {
     since_ms: u64,
-    /// When, and how many: each less than the one before, so that the first is the most.
+    /// A sliding-window maximum: `(time, count)` pairs with strictly decreasing counts.
     most: VecDeque<(u64, u32)>,
-    /// When it last began to grow, and what it had then.
+    /// The start of the latest scale-up, and the count at that time.
     grew: (u64, u32),
-    /// A version, and what is known of its latency.
+    /// A version and its latency probing history.
     trials: (u64, Trials),
 }
 
 impl Wishes {
-    /// What its latency asks for, if it follows that; and why.
+    /// Returns the latency-based recommendation and its reason, if the service has a latency
+    /// target.
     fn of_latency(&mut self, view: &View, job: &JobRecord, now_ms: u64) -> Option<(Wish, SizedBy)> {
         let (target_ms, count) = (job.job.scaling.as_ref()?.latency_ms?, job.job.count);
         if self.trials.0 != job.rollout.version {
@@ -178,7 +180,7 @@ impl Wishes {
         }
     }
 
-    /// How many instances it is to have now, if it has so many.
+    /// Returns the next instance count, applying the rate limit and the stabilization window.
     fn next(&mut self, now_ms: u64, count: u32, wanted: u32) -> u32 {
         if wanted > count {
             if self.grew.0.saturating_add(DOUBLE_MS) <= now_ms || self.grew.1 > count {
@@ -195,13 +197,12 @@ impl Wishes {
     }
 }
 
-/// What the scheduler remembers of sizes. One that has just taken the office knows nothing, and lets
-/// services grow only.
+/// The autoscaler's in-memory state. A new leader has no history, so at first it only scales up.
 #[derive(Default)]
 pub(crate) struct Sizes(BTreeMap<String, Wishes>);
 
 impl Sizes {
-    /// What is to be written now, for each service.
+    /// Returns the autoscaling transactions of all services.
     pub fn steps(&mut self, view: &View, now_ms: u64) -> Vec<Step> {
         self.0.retain(|name, _| view.scaled().any(|(scaled, ..)| scaled == name));
         let mut steps = Vec::new();
@@ -210,7 +211,7 @@ impl Sizes {
             let count = record.job.count;
             let new = || Wishes { since_ms: now_ms, ..Wishes::default() };
             let wishes = self.0.entry(name.clone()).or_insert_with(new);
-            // Who hears nothing does not know that there are too many.
+            // Missing data is no reason to scale down.
             let wish = |exactly: Option<f64>| exactly.map_or(count, |n| scaling.wanted(n, count));
             let each = scaling.requests;
             let by = SizedBy::Requests { open: open.unwrap_or(0.0).round() as u64, each };

@@ -1,6 +1,6 @@
-//! Amounts as people write them.
+//! Parsers for human-readable quantities.
 
-/// Cores, in thousandths.
+/// Parses a number of cores into millicores.
 pub fn cores(text: &str) -> Result<u64, String> {
     let cores: Option<f64> = text.parse().ok().filter(|c| (0.001..=1e9).contains(c));
     cores
@@ -8,14 +8,14 @@ pub fn cores(text: &str) -> Result<u64, String> {
         .ok_or_else(|| format!("{text:?} is no number of cores such as 2 or 0.5"))
 }
 
-/// A number with one of these units behind it, or with none.
+/// Parses an integer with an optional unit suffix.
 fn with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let unit = units.iter().find_map(|(unit, size)| Some((text.strip_suffix(unit)?, *size)));
     let (number, size) = unit.unwrap_or((text, 1));
     number.trim().parse::<u64>().ok()?.checked_mul(size)
 }
 
-/// Bytes.
+/// Parses a size into bytes.
 pub fn bytes(text: &str) -> Result<u64, String> {
     let units = [
         ("KiB", 1 << 10),
@@ -31,7 +31,7 @@ pub fn bytes(text: &str) -> Result<u64, String> {
         .ok_or_else(|| format!("{text:?} is no amount of memory such as 300MiB or 2GiB"))
 }
 
-/// Bits a second.
+/// Parses a bandwidth into bits per second.
 pub fn bits(text: &str) -> Result<u64, String> {
     let units = [("Gbit", 1_000_000_000), ("Mbit", 1_000_000), ("kbit", 1_000)];
     with_unit(text, &units)
@@ -39,7 +39,7 @@ pub fn bits(text: &str) -> Result<u64, String> {
         .ok_or_else(|| format!("{text:?} is no bandwidth such as 100Mbit or 1Gbit (a second)"))
 }
 
-/// A part of a whole, in thousandths.
+/// Parses a fraction into thousandths.
 pub fn share(text: &str) -> Result<u32, String> {
     let share: Option<f64> = text.parse().ok().filter(|share| (0.001..=1.0).contains(share));
     share

@@ -1,4 +1,4 @@
-//! All that is known of jobs at one revision.
+//! A snapshot of all job state at one revision.
 
 use crate::keys::{self, Key};
 use crate::records::decode;
@@ -12,22 +12,22 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use synod_client::Entry;
 use synod_schedule::{Amounts, Ask, Constraint, Held, QueueShare, Request, Running, State, Wishes};
 
-/// Milliseconds since 1970, as records have them.
+/// Returns the Unix time in milliseconds, as used in records.
 pub fn now_ms() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A record, and the state of its key.
+/// A record with its key's metadata.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Known<T> {
-    /// What is written there.
+    /// The decoded value.
     pub record: T,
-    /// The revision at which the key was made.
+    /// The key's create revision.
     pub created: i64,
     /// The revision of its last write.
     pub modified: i64,
-    /// The session that it ends with, or 0.
+    /// The session the key is bound to, or 0.
     pub session: i64,
 }
 
@@ -36,48 +36,48 @@ fn known<T: DeserializeOwned>(entry: &Entry) -> Option<Known<T>> {
     decode(&entry.value).map(|record| Known { record, created, modified, session })
 }
 
-/// A place of a task: node, job and number.
+/// A placement: node, job and task number.
 pub(crate) type Place = (String, String, u32);
 
-/// Everything about jobs. What cannot be read is left out: somebody wrote it by hand.
+/// A snapshot of all job state. Undecodable records, such as manual edits, are skipped.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct View {
-    /// The revision at which places were last given out; 0: never.
+    /// The revision of the last placement; 0 if there was none.
     pub turn: i64,
-    /// What nodes offer, by their names.
+    /// Offers by node name.
     pub offers: BTreeMap<String, Known<Offer>>,
-    /// By their names.
+    /// Jobs by name.
     pub jobs: BTreeMap<String, Known<JobRecord>>,
-    /// By job and number; those that never had a place are not here.
+    /// Task records by job and number. Tasks that were never placed are absent.
     pub tasks: BTreeMap<(String, u32), Known<TaskRecord>>,
-    /// By node, job and number.
+    /// Grants by node, job and task number.
     pub grants: BTreeMap<Place, Known<Grant>>,
-    /// The cluster's licences, by their names.
+    /// Licence pools by name.
     pub licences: BTreeMap<String, Licences>,
-    /// What queues are to have, by their names; the others: as usual.
+    /// Queue shares by name. Absent queues have the default share.
     pub queues: BTreeMap<String, QueueShare>,
-    /// Nodes that are to be empty.
+    /// Draining nodes.
     pub drains: BTreeMap<String, Drain>,
-    /// What balancers have to do, by their names.
+    /// Load reports by balancer name.
     pub loads: BTreeMap<String, Known<BalancerLoad>>,
-    /// What the queries of services gave last, by their names.
+    /// The latest autoscaling query results, by service name.
     pub measured: BTreeMap<String, f64>,
-    /// What programs that are no jobs ask for, by its id.
+    /// Reservation requests of programs that are not jobs, by ID.
     pub asks: BTreeMap<String, Known<Ask>>,
-    /// What they have got, by the same id.
+    /// Granted reservations, by the same ID.
     pub held: BTreeMap<String, Known<Held>>,
 }
 
-/// What the scheduler calls a request that is no job's: no job's name begins so.
+/// The prefix that marks a scheduler request as a reservation. No job name starts with it.
 const ASK: char = '~';
 
-/// The id of what a program asks for, if this request is such a one.
+/// Returns the reservation ID, if the request is a reservation.
 pub(crate) fn asked_by(request: &Request) -> Option<&str> {
     request.job.strip_prefix(ASK)
 }
 
 impl View {
-    /// Reads the keys.
+    /// Builds a snapshot from raw entries.
     pub fn of(entries: &BTreeMap<Bytes, Entry>) -> View {
         let mut view = View::default();
         for (key, entry) in entries {
@@ -108,27 +108,27 @@ impl View {
         view
     }
 
-    /// What became of a task, if it ever had a place.
+    /// Returns a task's record, if it was ever placed.
     pub fn task(&self, job: &str, number: u32) -> Option<&TaskRecord> {
         self.tasks.get(&(job.to_owned(), number)).map(|known| &known.record)
     }
 
-    /// Whether a task waits for a place.
+    /// Returns whether a task is pending.
     pub fn waits(&self, job: &JobRecord, number: u32) -> bool {
         let state = self.task(&job.job.name, number).map(|task| &task.state);
         let ended = matches!(state, Some(TaskState::Ended { .. }));
         !job.stopped && (matches!(state, None | Some(TaskState::Waiting)) || job.job.stays && ended)
     }
 
-    /// How long a task that waits has to do so before it may have a place, ms.
+    /// Returns a pending task's remaining restart backoff, ms.
     fn pause_ms(&self, job: &str, number: u32, now_ms: u64) -> u64 {
         let version = self.jobs.get(job).map_or(0, |known| known.record.rollout.version);
         let again = self.task(job, number).and_then(|task| task.again.as_ref());
-        // A new version does not wait for what another one has done.
+        // A new version does not inherit the old one's backoff.
         again.filter(|again| again.version == version).map_or(0, |again| again.left_ms(now_ms))
     }
 
-    /// When something is due though nothing is written, ms from now.
+    /// Returns the time until the scheduler's next timer fires, ms.
     pub(crate) fn next_ms(&self, now_ms: u64) -> Option<u64> {
         let waits = self.tasks.iter().filter(|(_, known)| known.record.state == TaskState::Waiting);
         let pause = |((job, number), _): (&(String, u32), _)| self.pause_ms(job, *number, now_ms);
@@ -136,7 +136,7 @@ impl View {
         pauses.chain(self.rollout_next_ms(now_ms)).chain(self.sizes_next_ms()).min()
     }
 
-    /// Whether none of a job's tasks will run any more.
+    /// Returns whether none of a job's tasks will run again.
     pub fn has_ended(&self, job: &JobRecord) -> bool {
         if job.job.stays {
             return job.stopped && !self.grants.keys().any(|(_, name, _)| *name == job.job.name);
@@ -149,7 +149,7 @@ impl View {
         (0..job.job.count).all(over)
     }
 
-    /// How long tasks of a job ran that have done their work: half of them shorter.
+    /// Returns the median run time of each job's successful tasks.
     fn usual_ms(&self) -> BTreeMap<&str, u64> {
         let mut all: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
         for ((job, _), known) in &self.tasks {
@@ -166,7 +166,7 @@ impl View {
         all.into_iter().map(median).collect()
     }
 
-    /// What the scheduler decides about.
+    /// Builds the input for the placement algorithm.
     pub fn state(&self, now_ms: u64) -> State {
         let usual = self.usual_ms();
         let running = |((node, job, task), known): (&Place, &Known<Grant>)| Running {
@@ -181,14 +181,14 @@ impl View {
             likely_ms: usual.get(&**job).map(|ms| known.record.since_ms.saturating_add(*ms)),
             keeps: self.jobs.get(job).map_or(0, |known| known.record.job.keeps),
             leaving: known.record.leave.is_some(),
-            // Beside the others for as long as its service is updated.
+            // A rollout's extra task is temporary.
             passing: (self.jobs.get(job)).is_some_and(|known| *task >= known.record.job.count),
-            // It ends with the session by which its node offers something.
+            // Not needed: the grant expires together with its node's offer.
             machine: String::new(),
             grant: false,
         };
         let held = |known: &Known<Held>| Running {
-            // For people; nothing is looked up by it.
+            // For display only.
             job: known.record.owner.chars().filter(|c| !c.is_control()).collect(),
             node: known.record.node.clone(),
             holds: known.record.holds.clone(),
@@ -206,7 +206,7 @@ impl View {
             let numbers = (0..count).filter(|number| {
                 self.waits(&known.record, *number) && self.pause_ms(&job.name, *number, now_ms) == 0
             });
-            // Written when it was submitted, and only once more, when it is stopped.
+            // A batch job's record is written only at submission and when it is stopped.
             let since = known.modified.unsigned_abs();
             match job.together {
                 true => {
@@ -231,12 +231,12 @@ impl View {
         }
     }
 
-    /// What keeps tasks from nodes that are to be empty, if there are any.
+    /// Returns the constraint that excludes draining nodes, if there are any.
     fn elsewhere(&self) -> Option<Constraint> {
         (!self.drains.is_empty()).then(drain::elsewhere)
     }
 
-    /// What some of a job's tasks ask for.
+    /// Builds the placement request for some of a job's tasks.
     pub(crate) fn request(&self, job: &Job, tasks: Vec<u32>, since: u64) -> Request {
         Request {
             job: job.name.clone(),

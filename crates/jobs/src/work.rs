@@ -1,4 +1,4 @@
-//! One task on this node, from its grant to the record of its end.
+//! The lifecycle of one task on this node, from its grant to the record of its end.
 
 use crate::contain::{Container, Containers, Ready};
 use crate::fate::{self, Ran, Reruns, Run};
@@ -22,59 +22,58 @@ use std::time::{Duration, Instant};
 use synod_client::{Change, Client, Condition, Error, Session, SessionState, since_boot_ms};
 use tokio::sync::mpsc;
 
-/// Pause after something could not be read or written.
+/// Delay before retrying a failed read or write.
 const AFTER_FAILURE: Duration = Duration::from_millis(100);
-/// A keeper is told the deadline so often at least.
+/// Minimum timer interval for sending the deadline to a keeper.
 const TELL_EVERY: Duration = Duration::from_millis(50);
-/// A node that ends tries so long to say what has become of its tasks.
+/// The time a stopping node keeps trying to record its tasks' outcomes.
 const FOUND_WITHIN: Duration = Duration::from_secs(1);
-/// How long a service's instance may take for the requests that it has before it is asked to end, and
-/// how long if its node ends, too.
+/// Connection drain timeouts for a service instance: normally, and at node shutdown.
 const DRAIN_WITHIN: Duration = Duration::from_secs(30);
 const DRAIN_AT_CLOSE: Duration = Duration::from_secs(1);
-/// What a task finds in `PATH` if this process has none.
+/// A task's default `PATH`, used if this process has none.
 const PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 
-/// What a running task is asked.
+/// A command to a running task.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Ask {
-    /// To end, and what is to be written about that.
+    /// Stop, and record this reason.
     Leave(Leave),
-    /// To end with its node.
+    /// Stop because the node is shutting down.
     Close,
-    /// To run on for the next agent if it needs no session, and else to end.
+    /// Keep running for the next agent if the task needs no session; otherwise stop.
     Restart,
-    /// To run on for the next agent, which comes at once.
+    /// Keep running for the next agent, which starts immediately.
     Stay,
 }
 
-/// What all tasks of a node share.
+/// State shared by all tasks of a node.
 pub(crate) struct Shared {
     pub settings: NodeSettings,
     pub client: Client,
     pub session: Arc<Session>,
     pub groups: Arc<Groups>,
     pub offer: Mutex<Offer>,
-    /// By which it runs images, if it can.
+    /// The container runtime, if available.
     pub containers: Option<Containers>,
-    /// When the agent began to end.
+    /// The time the agent began shutting down.
     pub closing: OnceLock<Instant>,
 }
 
 impl Shared {
-    /// Whether nothing can be written in this session any more, or there is no time for it. Without a
-    /// quorum the session goes on, and so do attempts.
+    /// Returns whether to stop retrying, because the session expired or shutdown has timed out.
+    /// Without a quorum the session stays alive, so retries continue.
     fn gives_up(&self) -> bool {
         *self.session.state().borrow() == SessionState::Expired
             || self.closing.get().is_some_and(|since| since.elapsed() >= FOUND_WITHIN)
     }
 
-    /// What the node offers now.
+    /// Returns the node's current offer.
     pub fn offer(&self) -> Offer {
         self.offer.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The same without the ports up to this one.
+    /// Removes the ports up to and including `port` from the offer, and returns the offer.
     fn offer_above(&self, port: u16) -> Offer {
         let mut offer = self.offer.lock().unwrap_or_else(PoisonError::into_inner);
         offer.ports.0 = offer.ports.0.max(port.saturating_add(1));
@@ -82,17 +81,17 @@ impl Shared {
     }
 }
 
-/// The first of the ports that a program listens on which is none of the cluster's tasks.
+/// Returns the first of `ports` that a process outside the scheduler's control has bound.
 fn used_by_others(ports: &[u16]) -> Option<u16> {
     let used = |port: &u16| {
-        // What only root may listen on is for the task to find out.
+        // Leave permission errors on privileged ports to the task.
         let listens = TcpListener::bind((Ipv4Addr::UNSPECIFIED, *port));
         listens.is_err_and(|e| e.kind() == std::io::ErrorKind::AddrInUse)
     };
     ports.iter().copied().find(used)
 }
 
-/// A task with a place here.
+/// A task placed on this node.
 pub(crate) struct Work {
     pub shared: Arc<Shared>,
     pub job: String,
@@ -102,26 +101,26 @@ pub(crate) struct Work {
     pub grant: Grant,
 }
 
-/// A task that runs on for the next agent.
+/// A running task handed over to the next agent.
 pub(crate) struct Stays {
-    /// The name of its run.
+    /// The run name.
     pub run: String,
-    /// The session by which it is registered.
+    /// The session of its service registration.
     pub registered: Option<Session>,
 }
 
-/// The name of one run of a task, by its fencing token.
+/// Returns the unique name of a run, based on its fencing token.
 pub(crate) fn run_name(job: &str, task: u32, token: i64) -> String {
     format!("{job}.{task}.{token}")
 }
 
 impl Work {
-    /// The name of its folder and its group.
+    /// Returns the name of the run's directory and cgroup.
     fn name(&self) -> String {
         run_name(&self.job, self.task, self.token)
     }
 
-    /// Goes on with a task that an earlier agent has begun.
+    /// Adopts a task started by a previous agent.
     pub async fn resume(
         self,
         job: Job,
@@ -132,22 +131,23 @@ impl Work {
         self.carry_out(&job, before.as_ref(), Some(keeper), asks).await
     }
 
-    /// Runs the task. When `asks` is closed the grant is gone, and it is killed.
+    /// Runs the task. `asks` closes when the grant is gone, which stops the task.
     pub async fn run(self, asks: mpsc::Receiver<Ask>) -> Option<Stays> {
         let (job, before) = self.prepare().await?;
         self.carry_out(&job, before.as_ref(), None, asks).await
     }
 
-    /// Reads what is to run, unless that has changed.
+    /// Reads the job and the task's record. Releases the grant and returns `None` if the task
+    /// cannot start.
     async fn prepare(&self) -> Option<(Job, Option<TaskRecord>)> {
         let Some(job) = self.read::<JobRecord>(&keys::job(&self.job)).await else {
-            // Its job was deleted by hand.
+            // The job was deleted manually.
             self.write(Vec::new(), true).await;
             return None;
         };
         let before = self.read::<TaskRecord>(&keys::task(&self.job, self.task)).await;
         if self.grant.version != 0 && self.grant.version != job.rollout.version {
-            // It was changed since the place was given, and may need another one.
+            // The job changed since placement and may need a different node.
             let waits = encode(&TaskRecord::after(before.as_ref(), TaskState::Waiting));
             let key = keys::task(&self.job, self.task);
             self.write(vec![Change::Put(key, waits, 0)], true).await;
@@ -185,7 +185,8 @@ impl Work {
         None
     }
 
-    /// A program that is no task of the cluster has its port: who asked for any gets another one.
+    /// Handles a port taken by a foreign process. A static port fails the run; a dynamic one is
+    /// replaced by rescheduling.
     async fn without_port(&self, job: &Job, before: Option<&TaskRecord>, port: u16) {
         let node = self.shared.settings.name.clone();
         let error = format!("port {port} of {node} is used by a program that is no task");
@@ -230,7 +231,7 @@ impl Work {
         record
     }
 
-    /// Runs it once, or to the end if it runs already.
+    /// Runs the task once, or supervises an adopted run until it ends.
     async fn attempt(
         &self,
         job: &Job,
@@ -263,7 +264,7 @@ impl Work {
         });
         let work = self.folder().join(WORK);
         let clean = move || {
-            // Nothing runs any more, unless somebody killed its keeper.
+            // Processes remain only if the keeper was killed.
             group.end();
             let _ = std::fs::remove_dir_all(work);
         };
@@ -281,7 +282,7 @@ impl Work {
         Ok(done)
     }
 
-    /// Starts it, with its image if it has one.
+    /// Starts and supervises the task, in a container if it has an image.
     async fn begin(
         &self,
         job: &Job,
@@ -308,7 +309,7 @@ impl Work {
         }
     }
 
-    /// Has a keeper start it, where the next agent finds both.
+    /// Starts the task under a keeper, and saves the manifest for the next agent.
     async fn start(&self, job: &Job, order: Order) -> std::io::Result<Keeper> {
         let mut keeper = Keeper::start(&self.shared.settings.keeper, &order.folder)?;
         let (task, token, grant) = (self.task, self.token, self.grant.clone());
@@ -317,7 +318,7 @@ impl Work {
             keeper.end().await;
             return Err(e);
         }
-        // Its image may have taken a while.
+        // Refresh the deadline, since the image pull may have been slow.
         keeper.tell(&Word::Start(Order { until: self.may_run_until_ms(job), ..order })).await;
         Ok(keeper)
     }
@@ -340,7 +341,7 @@ impl Work {
         }
     }
 
-    /// Looks after it until it has ended, or is left to the next agent.
+    /// Supervises the task until it ends or is handed over to the next agent.
     async fn keep(
         &self,
         job: &Job,
@@ -350,13 +351,13 @@ impl Work {
         asked: &mut Option<Leave>,
     ) -> Outcome {
         let (mut began, mut health) = self.known_of(before);
-        // A task that was found without a grant is only to be ended.
+        // A task adopted without a grant only needs to be stopped.
         let had_grant = !asks.is_closed();
         let mut instance = began.filter(|_| had_grant).and_then(|_| self.instance(job, &health));
         let (mut closes, mut news, mut is_granted) = (false, false, true);
-        // The cluster may be slow to hear that it runs. It runs on meanwhile.
+        // The pending status write. A slow cluster must not block supervision.
         let mut tells: Awaited<'_> = None;
-        // What it has to do before it is asked to end.
+        // The connection drain that precedes the stop signal.
         let mut leaves: Awaited<'_> = None;
         let outcome = loop {
             if let (true, None, Some(since_ms)) = (news, &tells, began) {
@@ -378,7 +379,7 @@ impl Work {
                             instance = self.instance(job, &health);
                         }
                         if job.stays && self.grant.more.ports.is_empty() {
-                            // Nothing else is known of its health.
+                            // Without a port to check, running counts as healthy.
                             health.since_ms = began;
                         }
                     }
@@ -399,10 +400,10 @@ impl Work {
                 ask = asks.recv(), if is_granted => match meant(ask, job, asked.is_some() || closes) {
                     Some(Ask::Stay) => return self.stay(instance).await,
                     Some(ask) => {
-                        // Its place may be another's by now. It has a moment for the requests that it has.
+                        // The task may already be placed elsewhere. Allow a short drain.
                         is_granted = !asks.is_closed();
                         closes |= ask == Ask::Close;
-                        // Its node cannot wait for long.
+                        // A stopping node cannot wait long.
                         let within = if closes { DRAIN_AT_CLOSE } else { DRAIN_WITHIN };
                         if let Some(instance) = instance.take() {
                             leaves = Some(Box::pin(instance.leave(within)));
@@ -424,15 +425,15 @@ impl Work {
         outcome
     }
 
-    /// What has become of it, by its keeper's last word.
+    /// Derives the outcome from the keeper's final message.
     fn outcome(&self, told: Option<Told>, closes: bool, began: bool) -> Outcome {
         match told {
-            // It ended because its node does: others run it again.
+            // Stopped by node shutdown, so the task is rescheduled elsewhere.
             Some(Told::Ended { .. }) | None if closes => Outcome::Gone,
             Some(Told::Ended { end, stderr }) => Outcome::Over(Run::Ended { end, stderr }),
             Some(_) => Outcome::Over(Run::Paused { began }),
             None if self.shared.gives_up() => Outcome::Gone,
-            // Somebody has killed its keeper, and it with that.
+            // The keeper was killed, and the task with it.
             None => {
                 let end = End::Signalled { signal: 9 };
                 Outcome::Over(Run::Ended { end, stderr: String::new() })
@@ -440,7 +441,7 @@ impl Work {
         }
     }
 
-    /// Since when it runs and how it is, if an earlier agent has written that.
+    /// Returns the start time and health that a previous agent recorded for this run.
     fn known_of(&self, record: Option<&TaskRecord>) -> (Option<u64>, Known) {
         match record.map(|record| (&record.state, record)) {
             Some((TaskState::Running { token, since_ms, .. }, record)) if *token == self.token => {
@@ -450,7 +451,7 @@ impl Work {
         }
     }
 
-    /// Leaves it to the next agent.
+    /// Hands the task over to the next agent.
     async fn stay(&self, instance: Option<Instance>) -> Outcome {
         let registered = match instance {
             Some(instance) => instance.stay().await,
@@ -459,7 +460,7 @@ impl Work {
         Outcome::RunsOn(Box::new(Stays { run: self.name(), registered }))
     }
 
-    /// Until when it may run if nothing more is heard, by [`since_boot_ms`].
+    /// Returns the task's current deadline, on the [`since_boot_ms`] clock.
     fn may_run_until_ms(&self, job: &Job) -> u64 {
         match lasts(job) {
             true => u64::MAX,
@@ -475,14 +476,14 @@ impl Work {
         all.insert("HOME".into(), self.folder().join(WORK).display().to_string());
         let ports = || job.more.ports.iter().zip(&self.grant.more.ports);
         if let Some((_, first)) = ports().next() {
-            // Many servers look for it.
+            // A convention that many servers follow.
             all.insert("PORT".into(), first.to_string());
         }
         all.extend(job.near.url(&settings.name).map(|url| (S3_URL.into(), url.into())));
         all.extend(job.env.clone());
         all.extend(ports().map(|(port, number)| (port.variable(), number.to_string())));
         if !self.shared.offer().gpus.is_empty() {
-            // Without it, a program would take whatever GPUs there are.
+            // Without this variable, a program would use every GPU.
             let gpus: Vec<&str> = self.grant.more.gpus.iter().map(|part| &*part.id).collect();
             all.insert("CUDA_VISIBLE_DEVICES".into(), gpus.join(","));
         }
@@ -498,7 +499,7 @@ impl Work {
         all
     }
 
-    /// Variables whose values are in the cluster's files: they stand in no record of the job.
+    /// Reads `env_from` values from cluster files, which keeps them out of the job's records.
     async fn read_env(&self, job: &Job) -> Result<BTreeMap<String, String>, String> {
         let mut all = BTreeMap::new();
         for (name, file) in &job.env_from {
@@ -513,7 +514,7 @@ impl Work {
             if value.contains('\0') {
                 return Err(told("has a zero byte, which no variable can have".into()));
             }
-            // Editors end the last line, too.
+            // Editors add a trailing newline.
             let value = value.strip_suffix('\n').unwrap_or(&value);
             all.insert(name.clone(), value.to_owned());
         }
@@ -525,7 +526,7 @@ impl Work {
         Event::Began { job, task, node: self.shared.settings.name.clone() }.tell();
     }
 
-    /// Registers it, if it is a service that listens.
+    /// Registers the task if it is a service with a port.
     fn instance(&self, job: &Job, health: &Known) -> Option<Instance> {
         let port = *self.grant.more.ports.first().filter(|_| job.stays)?;
         let settings = &self.shared.settings;
@@ -540,7 +541,7 @@ impl Work {
         Some(Instance::begin(self.shared.client.clone(), plan, health.since_ms.is_some()))
     }
 
-    /// Writes that it runs, and how it is.
+    /// Records that the task is running, and its health.
     async fn runs(&self, before: Option<&TaskRecord>, since_ms: u64, health: Known) {
         let settings = &self.shared.settings;
         let (node, address, token) = (settings.name.clone(), settings.address.clone(), self.token);
@@ -554,7 +555,7 @@ impl Work {
         self.write(vec![Change::Put(keys::task(&self.job, self.task), record, 0)], false).await;
     }
 
-    /// Reads a record, until that is done or the session is over.
+    /// Reads a record, retrying until the agent gives up.
     async fn read<T: serde::de::DeserializeOwned>(&self, key: &str) -> Option<T> {
         loop {
             match self.shared.client.get(key).await {
@@ -565,7 +566,7 @@ impl Work {
         }
     }
 
-    /// Writes, if it still has its grant, and gives that back if it has ended.
+    /// Writes `changes` if the grant still exists. With `ended`, also releases the grant.
     async fn write(&self, changes: Vec<Change>, ended: bool) {
         let key = keys::grant(&self.shared.settings.name, &self.job, self.task);
         let back = ended.then(|| Change::Delete(key.clone()));
@@ -574,7 +575,8 @@ impl Work {
         loop {
             let write = self.shared.client.write_if(conditions.clone(), changes.clone(), None);
             match write.await {
-                // If it was not made, the grant is gone: perhaps by a first try.
+                // A failed condition means the grant is gone, perhaps released by an earlier
+                // attempt.
                 Ok(_) => return,
                 Err(Error::Unavailable(_)) if !self.shared.gives_up() => {
                     tokio::time::sleep(AFTER_FAILURE).await;
@@ -585,8 +587,8 @@ impl Work {
                     if !ended || changes.len() == 1 || self.shared.gives_up() {
                         return;
                     }
-                    // With its grant it would count as running for ever, and could not be stopped. So
-                    // only the grant is given back, and the scheduler records the task as lost.
+                    // While the grant exists, the task would count as running and could not be
+                    // stopped. Release only the grant; the scheduler then records the task as lost.
                     changes = changes.split_off(changes.len() - 1);
                 }
             }
@@ -594,12 +596,12 @@ impl Work {
     }
 }
 
-/// Whether it goes on while its node does not reach the cluster.
+/// Returns whether a task keeps running while its node is cut off from the cluster.
 fn lasts(job: &Job) -> bool {
     job.stays && !job.once
 }
 
-/// What a task is to do when it is asked this, or nothing any more; `None`: it is killed.
+/// Resolves a command, or a closed channel, into the action for this task. `None` means kill.
 fn meant(ask: Option<Ask>, job: &Job, leaves: bool) -> Option<Ask> {
     match ask {
         Some(Ask::Restart) if lasts(job) && !leaves => Some(Ask::Stay),
@@ -609,24 +611,24 @@ fn meant(ask: Option<Ask>, job: &Job, leaves: bool) -> Option<Ask> {
     }
 }
 
-/// Something that is waited for, if there is anything.
+/// An optional pending future.
 type Awaited<'a> = Option<Pin<Box<dyn Future<Output = ()> + Send + 'a>>>;
 
-/// What has become of a task here.
+/// The outcome of a task on this node.
 enum Outcome {
     Over(Run),
-    /// It has no grant any more, and others write what becomes of it.
+    /// The task gives up or has lost its grant, and the scheduler records its state.
     Gone,
-    /// The next agent goes on with it.
+    /// The task is handed over to the next agent.
     RunsOn(Box<Stays>),
 }
 
-/// What is known of a task's health.
+/// A task's last known health.
 #[derive(Clone, Debug, Default)]
 struct Known {
-    /// Since when it is well, if it is.
+    /// The time it became healthy, if it is.
     since_ms: Option<u64>,
-    /// What is wrong.
+    /// The health check's error.
     why: String,
 }
 
@@ -638,7 +640,7 @@ impl Known {
     }
 }
 
-/// Whether an instance is well, when that has changed; never, if there is none.
+/// Waits for an instance's health to change, or forever if there is no instance.
 async fn checked(instance: &mut Option<Instance>) -> Checked {
     match instance {
         Some(instance) => instance.news().await,
@@ -646,7 +648,7 @@ async fn checked(instance: &mut Option<Instance>) -> Checked {
     }
 }
 
-/// Returns when it is done; never, if there is nothing to do.
+/// Awaits the future, or waits forever if there is none.
 async fn done(something: &mut Awaited<'_>) {
     match something {
         Some(something) => something.await,
