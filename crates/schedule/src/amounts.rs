@@ -1,28 +1,28 @@
-//! How much of everything a node has, or a task needs.
+//! Resource quantities that a node offers or a task needs.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// What is given out by amounts.
+/// A kind of divisible resource.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Kind {
-    /// Thousandths of a core.
+    /// Millicores.
     Cores,
     /// Bytes.
     Memory,
     /// Bytes.
     Disk,
-    /// Bits a second.
+    /// Bits per second.
     Bandwidth,
-    /// Thousandths of a GPU, all GPUs together.
+    /// Thousandths of a GPU, summed over all GPUs.
     Gpus,
 }
 
-/// All kinds, in the order in which they are tested.
+/// All kinds, in the order they are checked.
 pub const KINDS: [Kind; 5] = [Kind::Cores, Kind::Memory, Kind::Disk, Kind::Bandwidth, Kind::Gpus];
 
 impl Kind {
-    /// Its name in job files and answers.
+    /// Returns the name used in job files and responses.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Cores => "cores",
@@ -33,7 +33,7 @@ impl Kind {
         }
     }
 
-    /// An amount of it for people, such as `1.5 cores` or `2.5 GiB of memory`.
+    /// Formats an amount, such as `1.5 cores` or `2.5 GiB of memory`.
     pub fn text(self, amount: u64) -> String {
         match self {
             Kind::Cores if amount == 1_000 => "1 core".into(),
@@ -47,8 +47,7 @@ impl Kind {
     }
 }
 
-/// Bytes for people: in the largest unit of which there is one, with a digit behind the
-/// point where it is not whole.
+/// Formats bytes in the largest fitting unit, with one decimal unless the value is whole.
 pub fn bytes_text(bytes: u64) -> String {
     let units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
     match units.into_iter().find(|(_, shift)| bytes >> shift > 0) {
@@ -60,7 +59,7 @@ pub fn bytes_text(bytes: u64) -> String {
     }
 }
 
-/// Bits a second for people.
+/// Formats bits per second in the largest fitting unit.
 pub fn bits_text(bits: u64) -> String {
     let units = [("Gbit/s", 1_000_000_000), ("Mbit/s", 1_000_000), ("kbit/s", 1_000)];
     match units.into_iter().find(|(_, unit)| bits >= *unit) {
@@ -74,20 +73,20 @@ pub fn bits_text(bits: u64) -> String {
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[serde(default)]
 pub struct Amounts {
-    /// Thousandths of a core.
+    /// Millicores.
     pub cores: u64,
     /// Bytes.
     pub memory: u64,
     /// Bytes.
     pub disk: u64,
-    /// Bits a second.
+    /// Bits per second.
     pub bandwidth: u64,
-    /// Thousandths of a GPU, all GPUs together.
+    /// Thousandths of a GPU, summed over all GPUs.
     pub gpus: u64,
 }
 
 impl Amounts {
-    /// How much of this kind.
+    /// Returns the amount of one kind.
     pub fn get(&self, kind: Kind) -> u64 {
         match kind {
             Kind::Cores => self.cores,
@@ -98,9 +97,9 @@ impl Amounts {
         }
     }
 
-    /// Whether so much can be taken out of it.
+    /// Returns whether these amounts cover `needs`.
     pub fn has(&self, needs: &Amounts) -> bool {
-        // What a full cluster lacks comes first: most nodes are told apart by it.
+        // Check the scarcest resources first, since they rule out most nodes.
         self.cores >= needs.cores
             && self.gpus >= needs.gpus
             && self.memory >= needs.memory
@@ -118,19 +117,19 @@ impl Amounts {
         }
     }
 
-    /// Both together.
+    /// Returns the saturating sum.
     #[must_use]
     pub fn plus(&self, other: &Amounts) -> Amounts {
         self.each(other, u64::saturating_add)
     }
 
-    /// What is left of it; a machine that gave out more than it has has nothing left.
+    /// Returns the saturating difference, so an overcommitted machine has nothing left.
     #[must_use]
     pub fn minus(&self, other: &Amounts) -> Amounts {
         self.each(other, u64::saturating_sub)
     }
 
-    /// The greatest part that it is of any kind in `all`, in billionths.
+    /// Returns the dominant share: the largest fraction of any resource in `all`, in billionths.
     pub fn dominant_share(&self, all: &Amounts) -> u64 {
         let share = |kind: &Kind| {
             let (part, whole) = (u128::from(self.get(*kind)), u128::from(all.get(*kind)));
@@ -141,7 +140,7 @@ impl Amounts {
 }
 
 impl fmt::Display for Amounts {
-    /// Cores and memory, and what else it has.
+    /// Shows cores, memory and all other nonzero amounts.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let told = |kind: &&Kind| **kind <= Kind::Memory || self.get(**kind) > 0;
         let all = KINDS.iter().filter(told).map(|kind| kind.text(self.get(*kind)));

@@ -1,31 +1,31 @@
-//! Resources for a program that is no task of a job: what it asks for, and what it gets.
+//! Resource reservations for programs that are not jobs.
 
 use crate::{Constraint, Holds, Needs, check_name};
 use serde::{Deserialize, Serialize};
 
-/// Constraints of one ask.
+/// Maximum constraints per request.
 const CONSTRAINTS_MAX: usize = 16;
 
-/// What a program asks for.
+/// A reservation request.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 #[serde(default)]
 pub struct Ask {
-    /// All of one machine.
+    /// The resources, all on one machine.
     pub needs: Needs,
-    /// What its node must be like.
+    /// Constraints on the node.
     pub constraints: Vec<Constraint>,
-    /// Among whom the cluster is shared fairly.
+    /// The fair-share queue.
     pub queue: String,
-    /// 0 to 100: who comes first in a queue.
+    /// The priority within the queue, 0 to 100.
     pub priority: u8,
-    /// Who asks, for people to read.
+    /// The requester's display name.
     pub owner: String,
-    /// When: Unix time, ms.
+    /// The request time, Unix time, ms.
     pub asked_ms: u64,
 }
 
 impl Ask {
-    /// Refuses what cannot be meant, in words for who asks.
+    /// Validates the request. Errors are user-facing messages.
     pub fn check(&self) -> Result<(), String> {
         check_name("queue", &self.queue)?;
         if self.priority > 100 {
@@ -44,27 +44,27 @@ impl Ask {
         self.needs.check()
     }
 
-    /// Whether somebody asks for the same, whoever it is and whenever.
+    /// Compares two requests, ignoring owner and time.
     pub fn is_same(&self, other: &Ask) -> bool {
         let (owner, asked_ms) = (self.owner.clone(), self.asked_ms);
         *self == Ask { owner, asked_ms, ..other.clone() }
     }
 }
 
-/// What a program has got.
+/// A granted reservation.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 #[serde(default)]
 pub struct Held {
-    /// Where.
+    /// The node.
     pub node: String,
-    /// The machine of that, which keeps its room when its node is gone.
+    /// The node's machine, whose resources stay reserved even if the node is gone.
     pub machine: String,
-    /// What.
+    /// The allocated resources.
     pub holds: Holds,
-    /// Who has it, for people to read.
+    /// The owner's display name.
     pub owner: String,
-    /// Whose share of the cluster it is a part of.
+    /// The queue it is charged to.
     pub queue: String,
-    /// Since when: Unix time, ms.
+    /// The grant time, Unix time, ms.
     pub since_ms: u64,
 }

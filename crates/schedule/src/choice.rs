@@ -1,72 +1,72 @@
-//! Which of the nodes that have room is taken: the order in which they are tried.
+//! Node ranking: the order in which feasible nodes are tried.
 
 use crate::{Constraint, Offer, Request, State, check_name};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 
-/// A node at least so fast is as good as the fastest, in tenths of its speed.
+/// A node with this many tenths of the top speed ranks equal to the fastest.
 const FAST_TENTHS: u64 = 9;
-/// The speed of nodes that tell none, thousandths.
+/// The default node speed, in thousandths.
 const SPEED: u64 = 1_000;
-/// The bandwidth of nodes that tell none, bits a second.
+/// The default node bandwidth, bits per second.
 const BANDWIDTH: u64 = 1_000_000_000;
 
-/// What is best.
+/// The goal of a placement.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[serde(rename_all = "snake_case")]
 pub enum Strategy {
-    /// That the cluster gets most done: a node is filled before the next, and what few nodes have
-    /// is left to those who need it.
+    /// Bin packing: fill one node before the next, and save rare capabilities for the tasks that
+    /// need them.
     #[default]
     Dense,
-    /// That this task has ended first, even if it has to wait for the right node.
+    /// Finish this task soonest, even if that means waiting for a faster node.
     Fast,
 }
 
-/// What a node is liked for, or disliked.
+/// A soft preference for or against some nodes.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Affinity {
-    /// What it is like.
+    /// The nodes it applies to.
     pub to: Constraint,
-    /// How much that counts beside others: -100 to 100.
+    /// The relative weight, -100 to 100.
     pub weight: i32,
 }
 
 /// Data that a task reads.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Input {
-    /// How much.
+    /// The size in bytes.
     pub bytes: u64,
-    /// Which nodes have it; others fetch it first.
+    /// The nodes that hold the data. Others must fetch it first.
     pub at: Constraint,
 }
 
-/// What a request would like of its nodes, beside what it must have.
+/// A request's placement preferences, as opposed to its constraints.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 #[serde(default)]
 pub struct Wishes {
-    /// What is best.
+    /// The placement goal.
     pub strategy: Strategy,
-    /// What nodes are liked for.
+    /// Node affinities.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub affinities: Vec<Affinity>,
-    /// The kind of work: a node says in `speed.KIND` how fast it is at it.
+    /// The kind of work, which selects the node attribute `speed.KIND`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub kind: String,
-    /// How long it takes at the speed 1, ms; 0: not known.
+    /// The run time at speed 1, ms; 0 if unknown.
     pub work_ms: u64,
-    /// What it reads.
+    /// The task's inputs.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub inputs: Vec<Input>,
 }
 
-/// Affinities, and inputs, of one request.
+/// Maximum affinities, and maximum inputs, per request.
 const WISHES_MAX: usize = 16;
-/// The greatest weight of an affinity, for or against.
+/// The maximum absolute weight of an affinity.
 const WEIGHT_MAX: u32 = 100;
 
 impl Wishes {
-    /// Refuses what cannot be meant, in words for who says it.
+    /// Validates the preferences. Errors are user-facing messages.
     pub fn check(&self) -> Result<(), String> {
         if !self.kind.is_empty() {
             check_name("kind", &self.kind)?;
@@ -86,8 +86,8 @@ impl Wishes {
 }
 
 impl Offer {
-    /// How fast the node is at a kind of work, thousandths: by its attributes `speed.KIND` or
-    /// `speed`.
+    /// Returns the node's speed for a kind of work in thousandths, from the attribute `speed.KIND`
+    /// or `speed`.
     fn speed(&self, kind: &str) -> u64 {
         let attribute = |name: &str| {
             let speed: f64 = self.attributes.get(name)?.parse().ok()?;
@@ -98,8 +98,7 @@ impl Offer {
     }
 }
 
-/// How long a request's task takes at a node from its beginning, ms: it fetches what is not
-/// there, and does its work.
+/// Estimates a task's duration on a node, including the fetch of remote inputs, ms.
 pub(crate) fn lasts_ms(offer: &Offer, wishes: &Wishes) -> u64 {
     let missing = wishes.inputs.iter().filter(|input| !input.at.holds(&offer.attributes));
     let bytes = missing.fold(0_u128, |sum, input| sum + u128::from(input.bytes));
@@ -114,7 +113,7 @@ fn liking(offer: &Offer, wishes: &Wishes) -> i64 {
     wishes.affinities.iter().filter(holds).map(|affinity| i64::from(affinity.weight)).sum()
 }
 
-/// How much a node can that was not asked for.
+/// Counts the node's capabilities that the request does not use.
 fn unasked(offer: &Offer, request: &Request) -> usize {
     let asked = |name: &String| {
         request.constraints.iter().any(|c| c.attribute == *name)
@@ -124,7 +123,7 @@ fn unasked(offer: &Offer, request: &Request) -> usize {
     attributes + usize::from(request.needs.gpus.is_none() && !offer.gpus.is_empty())
 }
 
-/// The nodes that the request may run at, the best first, by their places in the state.
+/// Returns the indexes of the nodes that satisfy the request's constraints, best first.
 pub(crate) fn order(state: &State, request: &Request) -> Vec<usize> {
     let offer = |node: &usize| &state.offers[*node];
     let allowed = |node: &usize| {

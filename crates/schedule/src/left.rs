@@ -1,33 +1,34 @@
-//! What is free, for people and programs that look.
+//! Reports on free capacity.
 
 use crate::room::Room;
 use crate::shares::Shares;
 use crate::{Amounts, State};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a node's machine has, which other nodes may share.
+/// The capacity of a node's machine, which other nodes may share.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeLeft {
-    /// In all.
+    /// Total resources.
     pub whole: Amounts,
-    /// What nobody has.
+    /// Unallocated resources.
     pub free: Amounts,
-    /// Of each GPU, thousandths, in the order of the offer.
+    /// Free thousandths of each GPU, in the offer's order.
     pub gpus: Vec<u32>,
 }
 
-/// What is free.
+/// The cluster's free capacity.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Left {
-    /// Of each node, in the order of the offers.
+    /// Capacity per node, in the order of the offers.
     pub nodes: Vec<NodeLeft>,
-    /// Of each licence, in the order of their names.
+    /// Free licences per pool, ordered by name.
     pub licences: Vec<u64>,
-    /// What queues have, billionths of the cluster: those that have something, or settings.
+    /// The share of each queue that has usage or settings, in billionths of the cluster.
     pub queues: BTreeMap<String, u64>,
 }
 
-/// Requests that no node could ever run, the first of each job, by their places in the state.
+/// Returns the indexes of requests that would not fit even in an empty cluster. Checks only each
+/// job's first request.
 pub fn hopeless(state: &State) -> Vec<usize> {
     let room = Room::new(state);
     let mut looked: BTreeSet<&str> = BTreeSet::new();
@@ -38,7 +39,7 @@ pub fn hopeless(state: &State) -> Vec<usize> {
     (0..state.waiting.len()).filter(is_one).collect()
 }
 
-/// What is free now.
+/// Returns the current free capacity.
 pub fn left(state: &State) -> Left {
     let room = Room::new(state);
     let node = |machine: &usize| NodeLeft {

@@ -1,16 +1,16 @@
-//! Which node gets a job, and why one waits.
+//! The placement algorithm for jobs, with explanations for pending requests.
 //!
-//! [`plan`] decides a turn: what begins where, what must make room, and for whom room is
-//! kept. [`why`] tells of one request what each node lacks for it. Both look at the same
-//! [`State`], so what is explained is what was decided.
+//! [`plan`] computes one scheduling round: placements, preemptions and a backfill reservation.
+//! [`why`] reports what each node lacks for one request. Both read the same [`State`], so the
+//! explanation matches the decision.
 //!
 //! **Invariants**
-//! - What is given out of a machine is never more than it has, and no GPU, port or licence has
-//!   two holders ([`plan`]'s property test).
+//! - A machine is never overcommitted, and no GPU, port or licence is allocated twice ([`plan`]'s
+//!   property test).
 //! - A gang is placed as a whole or not at all.
-//! - A request that no node could ever run holds nobody up.
-//! - Of those that wait for room, the first in the order has a time from which on it has a
-//!   place, if all that holds it says how long it runs; nobody who comes later delays that.
+//! - A request that can never fit blocks no other request.
+//! - The first blocked request gets a reserved start time, provided that the tasks in its way have
+//!   run time limits. Later requests never delay it.
 //!
 //! **Must not know**: clocks, the keyspace.
 

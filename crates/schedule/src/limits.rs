@@ -1,8 +1,7 @@
-//! Limits that follow from what a task asked for.
+//! Limits derived from a task's resource request.
 
-/// Where the system begins to take memory back from a task and slows it down
-/// (`memory.high` of a control group), before it reaches its limit: at nine tenths of the
-/// way from what it asked for to that. None if it may have no more than it asked for.
+/// Returns the cgroup's `memory.high`, where the kernel starts to reclaim and throttle: 90% of the
+/// way from `request` to `limit`. Returns `None` unless the limit exceeds the request.
 pub fn memory_high(request: u64, limit: u64) -> Option<u64> {
     let more = limit.checked_sub(request).filter(|more| *more > 0)?;
     Some(request + more / 10 * 9 + more % 10 * 9 / 10)

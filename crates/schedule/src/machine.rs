@@ -1,24 +1,24 @@
-//! One machine: what it has, what is left of it, and exactly what a task gets of that.
+//! Resource accounting and GPU and port assignment on one machine.
 
 use crate::{Amounts, Gpu, Offer};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-/// What is left of a machine.
+/// A machine's free resources.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Rest {
     pub amounts: Amounts,
-    /// Thousandths of each GPU, in the machine's order.
+    /// Free thousandths of each GPU, in the machine's order.
     pub gpus: Vec<u32>,
-    /// Ports that somebody has.
+    /// Ports in use.
     pub ports: BTreeSet<u16>,
 }
 
-/// Exactly what a task has of a machine.
+/// A task's allocation on a machine.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Taken {
     pub amounts: Amounts,
-    /// By their places in the machine's order: thousandths.
+    /// Pairs of GPU index and thousandths.
     pub gpus: Vec<(usize, u32)>,
     pub ports: Vec<u16>,
 }
@@ -41,38 +41,38 @@ impl Rest {
     }
 }
 
-/// What a task needs, with names looked up once for all machines.
+/// A task's needs, with names resolved once for all machines.
 pub(crate) struct Wanted<'a> {
     pub amounts: Amounts,
     pub gpus: Option<WantedGpus>,
     pub ports: &'a [Option<u16>],
-    /// By their places in the cluster's list, which lacks those that nobody has.
+    /// Pairs of pool index (`None` for an unknown pool) and count.
     pub licences: Vec<(Option<usize>, u64)>,
-    /// The nodes that may have it, the best first.
+    /// The eligible nodes, best first.
     pub nodes: Rc<[usize]>,
 }
 
 pub(crate) struct WantedGpus {
     pub count: usize,
     pub milli: u32,
-    /// Whether each kind of GPU will do.
+    /// Whether each GPU kind is acceptable.
     pub kinds: Vec<bool>,
 }
 
-/// What a machine has.
+/// A machine's capacity.
 pub(crate) struct Machine<'a> {
-    /// When nobody has anything of it.
+    /// The free resources when the machine is empty.
     pub whole: Rest,
     pub gpus: &'a [Gpu],
     /// The kind of each GPU.
     kinds: Vec<usize>,
-    /// The first and the last port that it gives to those who want any.
+    /// The dynamic port range, inclusive.
     ports: (u16, u16),
 }
 
 impl<'a> Machine<'a> {
-    /// As a node on it says. `kinds` are those of all machines: GPUs that differ in nothing but
-    /// their names.
+    /// Builds a machine from a node's offer. `kinds` collects the cluster's distinct combinations
+    /// of GPU model and memory.
     pub fn new(offer: &'a Offer, kinds: &mut Vec<&'a Gpu>) -> Machine<'a> {
         let kind = |gpu: &'a Gpu| {
             let same = |kind: &&Gpu| kind.model == gpu.model && kind.memory == gpu.memory;
@@ -91,8 +91,8 @@ impl<'a> Machine<'a> {
         }
     }
 
-    /// What a task would get of what is left, and of what another leaves over; `None`: it does
-    /// not fit.
+    /// Picks an allocation that fits both `left` and `spare`, the resources a reservation leaves
+    /// over. Returns `None` if there is none.
     pub fn choose(&self, left: &Rest, spare: Option<&Rest>, wanted: &Wanted<'_>) -> Option<Taken> {
         let fits = |rest: &Rest| rest.amounts.has(&wanted.amounts);
         if !fits(left) || !spare.is_none_or(fits) {
@@ -106,7 +106,7 @@ impl<'a> Machine<'a> {
         Some(Taken { amounts: wanted.amounts, gpus, ports })
     }
 
-    /// How many of its GPUs have as much left as is wanted of each.
+    /// Counts the suitable GPUs with enough free capacity.
     pub fn gpus_with_room(&self, left: &Rest, wanted: &WantedGpus) -> usize {
         self.fitting(left, None, wanted).count()
     }
@@ -125,7 +125,7 @@ impl<'a> Machine<'a> {
         })
     }
 
-    /// The fullest that have room: whole ones stay for those who need them whole.
+    /// Picks the fullest GPUs that fit, saving empty ones for tasks that need a whole GPU.
     fn choose_gpus(
         &self,
         left: &Rest,
@@ -142,7 +142,7 @@ impl<'a> Machine<'a> {
         Some(gpus.into_iter().map(|gpu| (gpu, wanted.milli)).collect())
     }
 
-    /// How many ports are left for those who want any.
+    /// Counts the free dynamic ports.
     pub fn ports_left(&self, left: &Rest) -> u64 {
         self.any_ports().filter(|port| !left.ports.contains(port)).count() as u64
     }

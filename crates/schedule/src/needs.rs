@@ -1,5 +1,5 @@
-//! What a task needs, and exactly what it gets: beside amounts that is GPUs one by one, ports,
-//! and licences, which belong to the cluster.
+//! Resource requests and allocations: divisible amounts, individual GPUs, ports and cluster-wide
+//! licences.
 
 use crate::{Amounts, bytes_text};
 use serde::{Deserialize, Serialize};
@@ -8,14 +8,14 @@ use std::fmt;
 
 /// A whole GPU, in thousandths.
 pub const WHOLE: u32 = 1_000;
-/// GPUs of one task.
+/// Maximum GPUs per task.
 pub const GPUS_MAX: u32 = 64;
-/// Ports of one task, and kinds of licences.
+/// Maximum ports, and maximum licence pools, per task.
 pub const NAMED_MAX: usize = 16;
-/// The longest name of a job, a queue, a port or a licence, bytes.
+/// Maximum length of a job, queue, port or licence name, bytes.
 pub const NAME_MAX: usize = 64;
 
-/// Refuses a name that cannot be part of a key and of a file's name.
+/// Checks that a name is safe to use in keys and file names.
 pub fn check_name(what: &str, name: &str) -> Result<(), String> {
     let plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     let fits = (1..=NAME_MAX).contains(&name.len()) && !name.starts_with(['.', '-']);
@@ -35,11 +35,11 @@ fn is_zero(amount: &u64) -> bool {
 /// A GPU of a machine.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Gpu {
-    /// What the machine calls it.
+    /// The GPU's ID on its machine.
     pub id: String,
-    /// What it is.
+    /// The model name.
     pub model: String,
-    /// Its memory, bytes; 0: not known.
+    /// Its memory in bytes; 0 if unknown.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub memory: u64,
 }
@@ -47,34 +47,34 @@ pub struct Gpu {
 /// GPUs that a task needs.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct GpuNeed {
-    /// How many, all of one machine.
+    /// The number of GPUs, all on one machine.
     pub count: u32,
-    /// How much of each, thousandths: others may have what is left.
+    /// Thousandths of each GPU. Other tasks may use the remainder.
     pub milli: u32,
-    /// A part of the model's name, or several parts with `|` between them; empty: any model.
+    /// A substring of the model name, or several separated by `|`. Empty matches any model.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub model: String,
-    /// Bytes that each must have at least.
+    /// Minimum memory per GPU, bytes.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub memory: u64,
 }
 
 impl Default for GpuNeed {
-    /// One, whole, of any kind.
+    /// Requests one whole GPU of any model.
     fn default() -> GpuNeed {
         GpuNeed { count: 1, milli: WHOLE, model: String::new(), memory: 0 }
     }
 }
 
 impl GpuNeed {
-    /// Whether a GPU is one of those that are asked for.
+    /// Returns whether a GPU matches the model and memory requirements.
     pub fn suits(&self, gpu: &Gpu) -> bool {
         let model = gpu.model.to_ascii_lowercase();
         let named = |part: &str| model.contains(&part.trim().to_ascii_lowercase());
         gpu.memory >= self.memory && self.model.split('|').any(named)
     }
 
-    /// Thousandths of a GPU, all together.
+    /// Returns the total in thousandths of a GPU.
     pub fn total(&self) -> u64 {
         u64::from(self.count) * u64::from(self.milli)
     }
@@ -98,27 +98,27 @@ impl fmt::Display for GpuNeed {
     }
 }
 
-/// What one task needs.
+/// The resource request of one task.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 #[serde(default)]
 pub struct Needs {
-    /// All but GPUs.
+    /// Amounts, excluding GPUs.
     pub amounts: Amounts,
     /// GPUs.
     pub gpus: Option<GpuNeed>,
-    /// A port each: this one, or any.
+    /// One entry per port: a static number, or `None` for a dynamic port.
     pub ports: Vec<Option<u16>>,
-    /// By name, how many.
+    /// Licence counts by pool name.
     pub licences: BTreeMap<String, u64>,
 }
 
 impl Needs {
-    /// Its amounts, with GPUs.
+    /// Returns the amounts, including GPUs.
     pub fn total(&self) -> Amounts {
         Amounts { gpus: self.gpus.as_ref().map_or(0, GpuNeed::total), ..self.amounts }
     }
 
-    /// Refuses what cannot be meant, in words for who asks for it.
+    /// Validates the request. Errors are user-facing messages.
     pub fn check(&self) -> Result<(), String> {
         if let Some(gpus) = &self.gpus {
             if !(1..=GPUS_MAX).contains(&gpus.count) {
@@ -158,7 +158,7 @@ impl From<Amounts> for Needs {
     }
 }
 
-/// Licences for people.
+/// Formats a licence count.
 pub(crate) fn licences_text(name: &str, count: u64) -> String {
     let word = if count == 1 { "licence" } else { "licences" };
     format!("{count} {word} {name}")
@@ -181,26 +181,26 @@ impl fmt::Display for Needs {
     }
 }
 
-/// A GPU, or a share of one, that a task has.
+/// An allocated GPU or GPU share.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct GpuPart {
-    /// Which one ([`Gpu::id`]).
+    /// The GPU's ID ([`Gpu::id`]).
     pub id: String,
-    /// How much of it, thousandths.
+    /// The share, in thousandths.
     pub milli: u32,
 }
 
-/// What a task has.
+/// The resources allocated to a task.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 #[serde(default)]
 pub struct Holds {
-    /// Amounts, with GPUs.
+    /// Amounts, including GPUs.
     pub amounts: Amounts,
-    /// Which GPUs.
+    /// The assigned GPUs.
     pub gpus: Vec<GpuPart>,
-    /// Which ports, in the order of [`Needs::ports`].
+    /// The assigned ports, in the order of [`Needs::ports`].
     pub ports: Vec<u16>,
-    /// By name, how many.
+    /// Licence counts by pool name.
     pub licences: BTreeMap<String, u64>,
 }
 

@@ -1,4 +1,4 @@
-//! A turn of the scheduler.
+//! One scheduling round.
 
 use crate::preempt::victims;
 use crate::room::Room;
@@ -7,77 +7,78 @@ use crate::{Amounts, Holds, Request, State, Strategy};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// For so many that do not fit a turn looks when they will, or who could make room: the others
-/// of a long queue are looked at when these have a place.
+/// Maximum blocked requests per round for which a reservation or preemption is attempted. The rest
+/// of a long queue waits until these are placed.
 const LOOKS_MAX: usize = 64;
 
-/// A request's tasks begin.
+/// The placement of a request's tasks.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Place {
-    /// Its place in [`State::waiting`].
+    /// The index in [`State::waiting`].
     pub request: usize,
-    /// The node of each of its tasks, by its place in [`State::offers`].
+    /// Each task's node, as an index in [`State::offers`].
     pub nodes: Vec<usize>,
-    /// What each of them gets there.
+    /// Each task's allocation.
     pub holds: Vec<Holds>,
 }
 
-/// Tasks make room for a request, which begins when they have ended.
+/// A preemption. The request starts once the victims have stopped.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Preemption {
-    /// Its place in [`State::waiting`].
+    /// The index in [`State::waiting`].
     pub request: usize,
-    /// Where, by its place in [`State::offers`].
+    /// The node, as an index in [`State::offers`].
     pub node: usize,
-    /// The tasks that end, by their places in [`State::running`].
+    /// The tasks to stop, as indexes in [`State::running`].
     pub victims: Vec<usize>,
 }
 
-/// From when on there is room for a request that waits, at the latest.
+/// A backfill reservation: the time by which a blocked request will fit.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Reservation {
-    /// Its place in [`State::waiting`].
+    /// The index in [`State::waiting`].
     pub request: usize,
-    /// When.
+    /// The reserved start time.
     pub at_ms: u64,
-    /// The node of each of its tasks, by its place in [`State::offers`].
+    /// Each task's node, as an index in [`State::offers`].
     pub nodes: Vec<usize>,
 }
 
-/// What was decided.
+/// The decisions of one round.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Plan {
-    /// What begins now, in this order.
+    /// The placements, in order.
     pub places: Vec<Place>,
-    /// Who makes room for whom.
+    /// The preemptions.
     pub preemptions: Vec<Preemption>,
-    /// The first that has to wait.
+    /// The reservation for the first blocked request.
     pub reserved: Option<Reservation>,
 }
 
-/// Where a place is looked for.
+/// The set of nodes to search.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Reach {
-    /// At the nodes that have the request's data.
+    /// Only nodes that hold the request's data.
     Near,
     Anywhere,
 }
 
-/// Decides what begins: the queue with the smallest share for its weight comes next, in it the
-/// greatest priority, then who waits longest. At most so many tasks are placed; the rest waits for
-/// the next turn.
+/// Computes a scheduling round. Picks the queue with the smallest weighted share, then within it
+/// the highest priority, then the oldest request. Stops at `tasks_max` tasks, though the first
+/// request is never held back by that limit.
 pub fn plan(state: &State, tasks_max: usize) -> Plan {
     let mut room = Room::new(state);
     let mut shares = Shares::new(state, room.all());
     let mut queues = queues(state);
     let mut plan = Plan::default();
     let (mut tasks, mut looks) = (0, 0);
-    // Their other tasks fit no better: room only shrinks.
+    // Jobs with a task that did not fit. Their other tasks will not either, since capacity only
+    // shrinks.
     let mut full: BTreeSet<&str> = BTreeSet::new();
     let mut placed = vec![false; state.waiting.len()];
     loop {
         let next = queues.iter_mut().filter(|(_, waiting)| !waiting.is_empty());
-        // Of equal shares the first by name.
+        // Ties go to the first queue by name.
         let Some((_, waiting)) = next.min_by_key(|(queue, _)| shares.order(queue)) else {
             return plan;
         };
@@ -120,14 +121,14 @@ pub fn plan(state: &State, tasks_max: usize) -> Plan {
     }
 }
 
-/// What all tasks of a request need together.
+/// Returns the total needs of all tasks in a request.
 pub(crate) fn in_all(request: &Request) -> Amounts {
     let one = request.needs.total();
     request.tasks.iter().fold(Amounts::default(), |all, _| all.plus(&one))
 }
 
-/// A task that wants to have ended soon may do so by waiting for another node than one that has
-/// room: its place there is kept. That is done for one at a time; others begin where they can.
+/// Reserves a busy node for a `Fast` task that finishes sooner by waiting for it. A round has only
+/// one reservation, so other such tasks start where they can.
 fn waits_by_choice(room: &mut Room<'_>, plan: &mut Plan, number: usize) -> bool {
     let request = &room.state.waiting[number];
     if request.wishes.strategy != Strategy::Fast || plan.reserved.is_some() {
@@ -144,8 +145,8 @@ fn waits_by_choice(room: &mut Room<'_>, plan: &mut Plan, number: usize) -> bool 
     }
 }
 
-/// The first that does not fit: it gets what is free soon anyway, or others make room for it,
-/// or it gets a time.
+/// Handles the first blocked request: reserves resources that are about to be freed, or else
+/// preempts, or else reserves a later start.
 fn wait(room: &mut Room<'_>, shares: &Shares<'_>, plan: &mut Plan, number: usize) {
     let request = &room.state.waiting[number];
     let earliest = room.earliest(request);
@@ -153,7 +154,7 @@ fn wait(room: &mut Room<'_>, shares: &Shares<'_>, plan: &mut Plan, number: usize
     let soon = earliest.as_ref().is_some_and(|(at_ms, _)| *at_ms <= now_ms);
     if !soon && let Some((spot, victims)) = victims(room, shares, request) {
         let node = spot.node;
-        // What they leave is for this request alone.
+        // Reserve the victims' resources for this request.
         room.keep(request, now_ms, &[spot]);
         plan.reserved = Some(Reservation { request: number, at_ms: now_ms, nodes: vec![node] });
         plan.preemptions.push(Preemption { request: number, node, victims });
@@ -166,8 +167,8 @@ fn wait(room: &mut Room<'_>, shares: &Shares<'_>, plan: &mut Plan, number: usize
     }
 }
 
-/// What waits in each queue, by its place in the state, the next one first. The tasks of a job wait
-/// equally long: all of them are tried beside their data before any is tried elsewhere.
+/// Returns each queue's request indexes in scheduling order. A job's tasks tie on age, so all try
+/// their data-local nodes before any tries the others.
 fn queues(state: &State) -> BTreeMap<&str, VecDeque<(usize, Reach)>> {
     let all = 0..state.waiting.len();
     let near = all.clone().filter(|n| !state.waiting[*n].near.is_empty()).map(|n| (n, Reach::Near));

@@ -1,5 +1,5 @@
-//! Who makes room for somebody else: for one who is more important, or whose queue has lent them
-//! what they have.
+//! Preemption: chooses victims for a request that has a higher priority or is reclaiming its
+//! queue's guaranteed share.
 
 use crate::machine::Wanted;
 use crate::room::{Hold, Room, Spot, Without};
@@ -8,25 +8,25 @@ use crate::{Amounts, Request, Running};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// Only a priority that is higher by so much takes somebody's place.
+/// The minimum priority difference for preemption.
 const PRIORITY_MORE: u8 = 10;
 
-/// What is compared of the nodes: the fewest and least important victims are best, and of
-/// equal ones the youngest, which have done the least.
+/// The cost of a set of victims: prefer low priorities, then few tasks, then young tasks, which
+/// lose the least work.
 type Harm = (u8, u64, usize, Reverse<u64>);
 
-/// Who may be asked to end for one request.
+/// The victim search for one request.
 struct Victims<'a> {
     room: &'a Room<'a>,
     shares: &'a Shares<'a>,
     request: &'a Request,
-    /// Its queue would still have no more than its own.
+    /// Whether the request fits within its queue's guaranteed share.
     owed: bool,
-    /// How many tasks of each job run on.
+    /// Each job's number of tasks that are not already stopping.
     run: BTreeMap<&'a str, u32>,
 }
 
-/// Where the request fits once these have ended, by their places in the state.
+/// Returns the best node for the request, and the indexes of the tasks to preempt there.
 pub(crate) fn victims(
     room: &Room<'_>,
     shares: &Shares<'_>,
@@ -72,8 +72,8 @@ impl Victims<'_> {
         &self.room.state.running[number]
     }
 
-    /// Whether it may go if it is the only one. What a queue has of its own stays with it,
-    /// whoever of another one wants it.
+    /// Returns whether a task could be preempted on its own. Another queue never loses its
+    /// guaranteed share, whatever the priority.
     fn may_go(&self, running: &Running) -> bool {
         let lesser = running.priority.saturating_add(PRIORITY_MORE) <= self.request.priority;
         let for_it = match running.queue == self.request.queue {
@@ -86,8 +86,8 @@ impl Victims<'_> {
         for_it && !running.leaving && !running.grant
     }
 
-    /// Those who may go together: of each job as many go on as it keeps, and no other queue loses
-    /// what is its own. The most important first, of equal ones the oldest.
+    /// Returns candidates that can be preempted together without violating a job's `keeps` or
+    /// another queue's guarantee. Ordered by descending priority, then oldest first.
     fn together(&self, lesser: &[usize]) -> Vec<usize> {
         let mut order = lesser.to_vec();
         order.sort_by_key(|n| (self.running(*n).priority, Reverse(self.running(*n).since)));
@@ -112,8 +112,8 @@ impl Victims<'_> {
         order
     }
 
-    /// Takes all out that may go, and gives back the most important first while the request
-    /// still fits.
+    /// Finds a minimal set of victims: removes all candidates, then restores each, most important
+    /// first, if the request still fits.
     fn fewest(
         &self,
         node: usize,

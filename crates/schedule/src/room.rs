@@ -1,4 +1,4 @@
-//! What is free, as tasks are placed.
+//! Tracks free capacity during a scheduling round.
 
 use crate::choice::{lasts_ms, order};
 use crate::machine::{Machine, Rest, Taken, Wanted, WantedGpus};
@@ -7,10 +7,10 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// Orders that are remembered.
+/// Maximum cached node rankings.
 const ORDERS_MAX: usize = 64;
 
-/// What is free of the cluster's licences, in the order of their names.
+/// Free licences per pool, ordered by name.
 #[derive(Clone)]
 pub(crate) struct Licences(pub Vec<u64>);
 
@@ -25,7 +25,7 @@ impl Licences {
         all.iter().for_each(|(licence, count)| self.0[*licence] += count);
     }
 
-    /// Whether there are enough for so many tasks.
+    /// Returns whether there are enough licences for `tasks` tasks.
     fn enough(&self, wanted: &Wanted<'_>, tasks: usize) -> bool {
         let has = |licence: &Option<usize>| licence.map_or(0, |licence| self.0[licence]);
         let enough = |(l, count): &(_, u64)| has(l) >= count.saturating_mul(tasks as u64);
@@ -33,20 +33,20 @@ impl Licences {
     }
 }
 
-/// What is free of the machines, and of the cluster's licences.
+/// Free machine resources and licences.
 #[derive(Clone)]
 pub(crate) struct Free {
     pub machines: Vec<Rest>,
     pub licences: Licences,
 }
 
-/// Something that holds room, and when it gives it back.
+/// An allocation and its latest end time.
 pub(crate) struct Hold {
     machine: usize,
     taken: Taken,
     licences: Vec<(usize, u64)>,
     ends_ms: Option<u64>,
-    /// When it will probably have done so.
+    /// The estimated end time.
     likely_ms: Option<u64>,
 }
 
@@ -62,15 +62,15 @@ impl Free {
     }
 }
 
-/// Room that is kept for the first of those who wait.
+/// The backfill reservation for the first blocked request.
 struct Kept {
     at_ms: u64,
-    /// By machine: what others may have there for longer than until then.
+    /// Per machine, the resources available to tasks that run past `at_ms`.
     spare: BTreeMap<usize, Rest>,
     licences: Licences,
 }
 
-/// A machine without some that run there.
+/// A scratch copy of one machine, for trying out the removal of tasks.
 pub(crate) struct Without<'a> {
     machine: &'a Machine<'a>,
     left: Rest,
@@ -78,7 +78,7 @@ pub(crate) struct Without<'a> {
 }
 
 impl<'a> Without<'a> {
-    /// With all that run there, as it is.
+    /// Copies the current state of a node's machine.
     pub fn of(room: &'a Room<'a>, node: usize) -> Without<'a> {
         let number = room.machine[node];
         let Free { machines, licences } = &room.free;
@@ -96,48 +96,48 @@ impl<'a> Without<'a> {
         self.licences.give(&hold.licences);
     }
 
-    /// What one task would get.
+    /// Returns the allocation one task would get, if it fits.
     pub fn fits(&self, wanted: &Wanted<'_>) -> Option<Taken> {
         let enough = self.licences.enough(wanted, 1);
         if enough { self.machine.choose(&self.left, None, wanted) } else { None }
     }
 }
 
-/// Where one task fits, and exactly what it gets.
+/// A node where one task fits, with its allocation.
 #[derive(Clone)]
 pub(crate) struct Spot {
     pub node: usize,
     pub taken: Taken,
 }
 
-/// The attribute that says which nodes fail together.
+/// The attribute that names a node's failure domain.
 const RACK: &str = "rack";
 
-/// The machines' room. Nodes are known by their place in [`State::offers`].
+/// The cluster's capacity. Nodes are identified by their index in [`State::offers`].
 pub(crate) struct Room<'a> {
     pub state: &'a State,
     /// The machine of each node.
     pub machine: Vec<usize>,
-    /// The nodes by their names.
+    /// Node indexes by name.
     nodes: BTreeMap<&'a str, usize>,
     pub machines: Vec<Machine<'a>>,
-    /// The names of the cluster's licences.
+    /// The names of the licence pools.
     pub licences: Vec<&'a str>,
-    /// When nothing runs.
+    /// The capacity of the empty cluster.
     pub whole: Free,
     pub free: Free,
-    /// GPUs that differ, each once.
+    /// The distinct GPU kinds.
     kinds: Vec<&'a Gpu>,
     holds: Vec<Hold>,
-    /// The places in `holds` of what a machine has given out.
+    /// Each machine's allocations, as indexes in `holds`.
     of_machine: Vec<Vec<usize>>,
     kept: Option<Kept>,
     orders: RefCell<Vec<Known>>,
-    /// Of jobs that are spread: how many of their tasks a node has.
+    /// Task counts per node, for each job that is spread.
     spread: BTreeMap<String, BTreeMap<usize, u32>>,
 }
 
-/// The order in which nodes are tried for requests that want the same.
+/// A cached node ranking, shared by equivalent requests.
 struct Known {
     constraints: Vec<Constraint>,
     wishes: Wishes,
@@ -208,8 +208,8 @@ impl<'a> Room<'a> {
                     let hold = room.hold_of(machine, running, ends_ms);
                     room.take(hold);
                 }
-                // What runs on a machine that offers nothing has its room there to itself, and
-                // licences are the cluster's.
+                // The machine is no longer offered, so only the cluster-wide licences need
+                // accounting.
                 None => {
                     let licences = room.licences_of(&running.holds.licences);
                     room.free.licences.take(&licences);
@@ -228,10 +228,10 @@ impl<'a> Room<'a> {
         self.licences.binary_search(&name).ok()
     }
 
-    /// What something has of the machine that it runs on.
+    /// Converts a running task into its allocation on a machine.
     pub fn hold_of(&self, machine: usize, running: &Running, ends_ms: Option<u64>) -> Hold {
         let all = self.machines[machine].gpus;
-        // A GPU that the machine has lost is nobody's.
+        // Skip GPUs that the machine no longer has.
         let part = |part: &GpuPart| {
             all.iter().position(|gpu| gpu.id == part.id).map(|gpu| (gpu, part.milli))
         };
@@ -247,13 +247,13 @@ impl<'a> Room<'a> {
         Hold { machine, taken, licences, ends_ms, likely_ms }
     }
 
-    /// What all machines have together.
+    /// Returns the total capacity of all machines.
     pub fn all(&self) -> Amounts {
         let machines = self.whole.machines.iter();
         machines.fold(Amounts::default(), |all, machine| all.plus(&machine.amounts))
     }
 
-    /// What a request's task needs, to be looked for at many machines.
+    /// Resolves a request's per-task needs for matching against many machines.
     pub fn wanted<'b>(&self, request: &'b Request) -> Wanted<'b> {
         let needs = &request.needs;
         let gpus = needs.gpus.as_ref().map(|need| WantedGpus {
@@ -266,14 +266,14 @@ impl<'a> Room<'a> {
         Wanted { amounts: needs.total(), gpus, ports: &needs.ports, licences, nodes }
     }
 
-    /// A node has one more task of a job.
+    /// Counts one more task of a job on a node, for spreading.
     fn count(&mut self, job: &str, node: usize) {
         if let Some(nodes) = self.spread.get_mut(job) {
             *nodes.entry(node).or_default() += 1;
         }
     }
 
-    /// The nodes that the request may run at, the best first.
+    /// Returns the request's eligible nodes, best first.
     fn order(&self, request: &Request) -> Rc<[usize]> {
         let nodes = self.usual_order(request);
         let Some(has) = self.spread.get(&request.job).filter(|_| request.spread) else {
@@ -326,7 +326,7 @@ impl<'a> Room<'a> {
         request.run_ms.map(|run| self.state.now_ms.saturating_add(run))
     }
 
-    /// The first nodes where all tasks of the request fit.
+    /// Places all tasks of the request by first fit.
     fn first_fit(
         &self,
         request: &Request,
@@ -340,7 +340,7 @@ impl<'a> Room<'a> {
             return None;
         }
         let mut spots = Vec::with_capacity(tasks);
-        // Where others of the gang have room, too: what they leave.
+        // The remaining resources of machines that already have tasks of this gang.
         let mut shared: BTreeMap<usize, (Rest, Option<Rest>)> = BTreeMap::new();
         for node in wanted.nodes.iter().copied() {
             let number = self.machine[node];
@@ -372,12 +372,12 @@ impl<'a> Room<'a> {
         None
     }
 
-    /// Where the request fits now without delaying whom room is kept for.
+    /// Finds where the request fits now without delaying the reservation.
     pub fn fits_now(&self, request: &Request) -> Option<Vec<Spot>> {
         self.fits_now_at(request, &self.wanted(request))
     }
 
-    /// The same at the nodes that have its data.
+    /// Finds where the request fits now among the nodes that hold its data.
     pub fn fits_near(&self, request: &Request) -> Option<Vec<Spot>> {
         let allowed = |node: &usize| {
             request.constraints.iter().all(|c| c.holds(&self.state.offers[*node].attributes))
@@ -394,12 +394,12 @@ impl<'a> Room<'a> {
         self.first_fit(request, wanted, &self.free, kept)
     }
 
-    /// Whether it fits when nothing else runs.
+    /// Returns whether the request fits in an empty cluster.
     pub fn ever_fits(&self, request: &Request) -> bool {
         self.first_fit(request, &self.wanted(request), &self.whole, None).is_some()
     }
 
-    /// Gives the request its places; what each task has there.
+    /// Commits a placement, and returns each task's node and allocation.
     pub fn place(&mut self, request: &Request, spots: Vec<Spot>) -> Vec<(usize, Holds)> {
         let ends_ms = self.ends_ms(request);
         let licences = self.licences_of(&request.needs.licences);
@@ -421,7 +421,7 @@ impl<'a> Room<'a> {
         spots.into_iter().map(place).collect()
     }
 
-    /// What is free at that time, if nothing begins until then.
+    /// Returns the free capacity at `at_ms`, assuming nothing starts before then.
     fn free_at(&self, at_ms: u64) -> Free {
         let mut free = self.free.clone();
         let over = |hold: &&Hold| hold.ends_ms.is_some_and(|ends| ends <= at_ms);
@@ -429,24 +429,24 @@ impl<'a> Room<'a> {
         free
     }
 
-    /// When the request fits at the earliest, and where. Not known if it has to wait for what
-    /// does not say how long it runs.
+    /// Finds the earliest time and placement at which the request fits. Returns `None` if it must
+    /// wait for a task without a run time limit.
     pub fn earliest(&self, request: &Request) -> Option<(u64, Vec<Spot>)> {
         let mut ends: Vec<u64> = self.holds.iter().filter_map(|hold| hold.ends_ms).collect();
         ends.sort_unstable();
         ends.dedup();
         let wanted = self.wanted(request);
         let spots = |at_ms| self.first_fit(request, &wanted, &self.free_at(at_ms), None);
-        // Room only grows, so what fits at one time fits at all later ones.
+        // Free capacity only grows over time, so binary search works.
         let at_ms = *ends.get(ends.partition_point(|at_ms| spots(*at_ms).is_none()))?;
         spots(at_ms).map(|spots| (at_ms, spots))
     }
 
-    /// Where the request's only task has ended first, and when it can begin there.
+    /// Finds the node where a single task would finish first, and its start time there.
     pub fn fastest(&self, request: &Request) -> Option<(u64, Spot)> {
         let wanted = self.wanted(request);
         let mut best: Option<(u64, u64, Spot)> = None;
-        // Those where it lasts the shortest come first.
+        // Nodes are ordered by ascending duration.
         for node in wanted.nodes.iter().copied() {
             let lasts = lasts_ms(&self.state.offers[node], &request.wishes);
             let soonest = self.state.now_ms.saturating_add(lasts);
@@ -462,7 +462,7 @@ impl<'a> Room<'a> {
         best.map(|(_, at_ms, spot)| (at_ms, spot))
     }
 
-    /// When one task can probably begin at a node, if nothing else does before.
+    /// Estimates when a task can start on a node, assuming nothing else starts first.
     fn begins_at(&self, node: usize, wanted: &Wanted<'_>) -> Option<(u64, Taken)> {
         let mut without = Without::of(self, node);
         if let Some(taken) = without.fits(wanted) {
@@ -478,7 +478,7 @@ impl<'a> Room<'a> {
         })
     }
 
-    /// Keeps these places for the request from that time on.
+    /// Reserves these spots for the request from `at_ms` on.
     pub fn keep(&mut self, request: &Request, at_ms: u64, spots: &[Spot]) {
         let Free { machines, mut licences } = self.free_at(at_ms);
         let mut spare: BTreeMap<usize, Rest> = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! What queues have of the cluster, and what they may have.
+//! Fair sharing between queues: usage, guarantees and limits.
 
 use crate::{Amounts, State};
 use serde::{Deserialize, Serialize};
@@ -9,16 +9,15 @@ const ALL: u32 = 1_000;
 /// Billionths in a thousandth.
 const IN_MILLI: u64 = 1_000_000;
 
-/// What a queue is to have. A queue's share is that of the resource of which it has most.
+/// A queue's share settings. Usage is measured by the queue's dominant resource.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 #[serde(default)]
 pub struct QueueShare {
-    /// Beside the others': with 2 it gets twice as much as with 1.
+    /// The relative weight: a queue with 2 gets twice as much as one with 1.
     pub weight: u32,
-    /// So much is its own when it wants it, thousandths of the cluster. What it has above that is
-    /// lent to it.
+    /// The guaranteed share, in thousandths of the cluster. Usage above it is borrowed.
     pub min: u32,
-    /// It never has more, thousandths of the cluster.
+    /// The hard limit, in thousandths of the cluster.
     pub max: u32,
 }
 
@@ -29,7 +28,7 @@ impl Default for QueueShare {
 }
 
 impl QueueShare {
-    /// Refuses what cannot be meant, in words for who says it.
+    /// Validates the settings. Errors are user-facing messages.
     pub fn check(&self) -> Result<(), String> {
         if !(1..=ALL).contains(&self.weight) {
             return Err(format!("weight {}: it is 1 to {ALL}", self.weight));
@@ -42,9 +41,9 @@ impl QueueShare {
     }
 }
 
-/// What each queue has, as tasks are placed.
+/// Each queue's usage during a scheduling round.
 pub(crate) struct Shares<'a> {
-    /// What the cluster has.
+    /// The cluster's total capacity.
     all: Amounts,
     has: BTreeMap<&'a str, Amounts>,
     settings: &'a BTreeMap<String, QueueShare>,
@@ -68,12 +67,12 @@ impl<'a> Shares<'a> {
         self.settings.get(queue).copied().unwrap_or_default()
     }
 
-    /// What a queue has, billionths of the cluster.
+    /// Returns a queue's dominant share, in billionths of the cluster.
     pub fn share(&self, queue: &str) -> u64 {
         self.has.get(queue).map_or(0, |has| has.dominant_share(&self.all))
     }
 
-    /// The smallest comes next: who has less than its own, then by what it has for its weight.
+    /// Returns the sort key: queues below their guarantee come first, then by weighted share.
     pub fn order(&self, queue: &str) -> (bool, u64) {
         let (share, set) = (self.share(queue), self.of(queue));
         (share >= u64::from(set.min) * IN_MILLI, share / u64::from(set.weight.max(1)))
@@ -84,24 +83,25 @@ impl<'a> Shares<'a> {
         has.plus(more).dominant_share(&self.all)
     }
 
-    /// Whether a queue may have so much more.
+    /// Returns whether a queue stays within its limit after adding `more`.
     pub fn may_have(&self, queue: &str, more: &Amounts) -> bool {
         let max = self.of(queue).max;
         max >= ALL || self.with(queue, more) <= u64::from(max) * IN_MILLI
     }
 
-    /// Whether a queue may have so much if it has nothing else.
+    /// Returns whether `amounts` alone is within a queue's limit.
     pub fn could_have(&self, queue: &str, amounts: &Amounts) -> bool {
         amounts.dominant_share(&self.all) <= u64::from(self.of(queue).max) * IN_MILLI
     }
 
-    /// Whether so much more is still a queue's own.
+    /// Returns whether a queue stays within its guarantee after adding `more`.
     pub fn is_owed(&self, queue: &str, more: &Amounts) -> bool {
         let min = self.of(queue).min;
         min > 0 && self.with(queue, more) <= u64::from(min) * IN_MILLI
     }
 
-    /// Whether a queue has its own without this, which is lent to it then.
+    /// Returns whether these amounts are borrowed: the queue still meets its guarantee without
+    /// them.
     pub fn has_lent(&self, queue: &str, without: &Amounts) -> bool {
         let min = self.of(queue).min;
         let has = self.has.get(queue).copied().unwrap_or_default();

@@ -1,50 +1,50 @@
-//! What is decided about: nodes, what runs there, and what waits.
+//! The scheduler's input: nodes, running tasks and pending requests.
 
 use crate::{Amounts, Gpu, Holds, Needs, QueueShare, Wishes};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// A node that takes tasks.
+/// A node that accepts tasks.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Offer {
     /// Its name.
     pub node: String,
-    /// Nodes on the same machine share what it has.
+    /// The machine ID. Nodes on one machine share its resources.
     pub machine: String,
-    /// What the machine has in all, but for GPUs.
+    /// The machine's total resources, excluding GPUs.
     pub total: Amounts,
     /// Its GPUs.
     pub gpus: Vec<Gpu>,
-    /// The first and the last port for tasks that want any; 0 and 0: none.
+    /// The dynamic port range, inclusive; `(0, 0)` if there is none.
     pub ports: (u16, u16),
-    /// What it says of itself: names and values.
+    /// The node's attributes.
     pub attributes: BTreeMap<String, String>,
 }
 
-/// How an attribute is compared.
+/// A comparison operator for attributes.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 #[serde(rename_all = "snake_case")]
 pub enum Test {
-    /// It has this value.
+    /// The attribute equals the value.
     Is,
-    /// It has another one, or none.
+    /// The attribute differs from the value or is missing.
     IsNot,
 }
 
-/// What a node must be like.
+/// A constraint on a node attribute.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Constraint {
     /// The attribute's name.
     pub attribute: String,
-    /// How it is compared.
+    /// The operator.
     pub test: Test,
-    /// With what.
+    /// The value to compare with.
     pub value: String,
 }
 
 impl Constraint {
-    /// Whether it holds there.
+    /// Returns whether the attributes satisfy the constraint.
     pub fn holds(&self, attributes: &BTreeMap<String, String>) -> bool {
         let is = attributes.get(&self.attribute) == Some(&self.value);
         is == (self.test == Test::Is)
@@ -58,80 +58,81 @@ impl fmt::Display for Constraint {
     }
 }
 
-/// Something that waits for a place.
+/// A pending placement request.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Request {
     /// Its job.
     pub job: String,
-    /// The numbers of its tasks: one, or a gang, which begins together or not at all.
+    /// The task numbers: one task, or a gang that starts together or not at all.
     pub tasks: Vec<u32>,
-    /// What each of them needs.
+    /// The resources per task.
     pub needs: Needs,
-    /// What their nodes must be like.
+    /// Constraints on the nodes.
     pub constraints: Vec<Constraint>,
-    /// Among whom the cluster is shared fairly.
+    /// The fair-share queue.
     pub queue: String,
-    /// 0 to 100; in a queue the greatest is first.
+    /// The priority within the queue, 0 to 100; highest first.
     pub priority: u8,
-    /// Of equal priorities the smallest is first.
+    /// The arrival order, which breaks priority ties; lowest first.
     pub since: u64,
-    /// How long it runs at most, if it says so.
+    /// The run time limit, if any.
     pub run_ms: Option<u64>,
-    /// What it would like of its nodes.
+    /// Placement preferences.
     pub wishes: Wishes,
-    /// It goes where the fewest tasks of its job run, so that few are lost with a node.
+    /// Whether to prefer nodes with the fewest tasks of this job, limiting the impact of a node
+    /// failure.
     pub spread: bool,
-    /// The nodes that have its data, the best first. It takes their room before the other tasks of its
-    /// job do, and does not wait for it.
+    /// The nodes that hold its data, best first. It gets first pick of them among its job's tasks,
+    /// but does not wait for them.
     pub near: Vec<String>,
 }
 
-/// A task that has a place.
+/// A placed task.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Running {
     /// Its job.
     pub job: String,
     /// Its number in the job.
     pub task: u32,
-    /// Where.
+    /// The node.
     pub node: String,
-    /// What it holds.
+    /// The allocated resources.
     pub holds: Holds,
-    /// The queue that it came from.
+    /// The queue it is charged to.
     pub queue: String,
     /// See [`Request::priority`].
     pub priority: u8,
-    /// Since when: the greater, the younger.
+    /// The placement order; higher is younger.
     pub since: u64,
-    /// When it has ended at the latest, if it said so.
+    /// The latest end time, if it has a run time limit.
     pub ends_ms: Option<u64>,
-    /// When it has ended if it runs as long as its like did, if that is known.
+    /// The end time estimated from similar tasks, if known.
     pub likely_ms: Option<u64>,
-    /// At least so many of its job's tasks go on, whoever wants their room.
+    /// The number of its job's tasks that are protected from preemption.
     pub keeps: u32,
-    /// It was asked to end: its room is free soon.
+    /// Whether it has been asked to stop, so its resources will be free soon.
     pub leaving: bool,
-    /// It goes soon though nobody has asked it to: those that stay are spread without it.
+    /// Whether it is temporary. Spreading ignores such tasks.
     pub passing: bool,
-    /// It is no task but a grant to a program elsewhere, which nobody asks to end.
+    /// Whether it is an external program's reservation, which is never preempted.
     pub grant: bool,
-    /// The machine, if it holds room there also when its node offers nothing any more.
+    /// The machine, if the resources stay allocated after the node's offer is gone.
     pub machine: String,
 }
 
-/// All that is known when something is decided.
+/// The complete input of a scheduling round.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct State {
     /// The nodes, in the order in which they are filled.
     pub offers: Vec<Offer>,
-    /// What runs.
+    /// Placed tasks.
     pub running: Vec<Running>,
-    /// What waits, in any order.
+    /// Pending requests, in any order.
     pub waiting: Vec<Request>,
-    /// What queues are to have; those that are not here: as usual.
+    /// Queue shares by name. Absent queues have the default share.
     pub queues: BTreeMap<String, QueueShare>,
-    /// By name, how many licences the cluster has.
+    /// Licence pool sizes by name.
     pub licences: BTreeMap<String, u64>,
-    /// The time by which it is told when something ends.
+    /// The current time, on the same clock as the end times.
     pub now_ms: u64,
 }

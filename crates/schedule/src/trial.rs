@@ -1,22 +1,22 @@
-//! A generated cluster and its load, and other ways to choose a node, to compare with.
+//! A synthetic cluster and workload, with baseline placement policies for comparison.
 //!
-//! The shape is that of a large company's cluster for machine learning: most nodes have GPUs, most
-//! tasks want one or a part of one, and a few want many at once.
+//! They model a large machine learning cluster: most nodes have GPUs, most tasks need one GPU or
+//! part of one, and a few need many.
 
 use crate::room::{Room, Spot};
 use crate::{Amounts, Gpu, GpuNeed, Needs, Offer, Request, State, WHOLE, plan};
 use synod_base::Rng;
 
 const GIB: u64 = 1 << 30;
-/// Of a thousand nodes so many have no GPUs.
+/// Nodes without GPUs, per thousand.
 const NO_GPU: u64 = 204;
-/// Of a thousand that have some: GPUs of a node, their model, and its cores.
+/// GPU node types: frequency per thousand, GPU count, model and cores.
 const GPU_NODES: [(u64, usize, &str, u64); 4] =
     [(300, 2, "P100", 64), (280, 4, "V100", 64), (200, 8, "V100", 96), (220, 8, "T4", 96)];
-/// Of a thousand tasks: how many GPUs; 0: none, and what is less than one, a part of one.
+/// Task types: frequency per thousand and GPU count, where less than 1 means a GPU share.
 const TASKS: [(u64, f64); 6] = [(133, 0.0), (378, 0.5), (480, 1.0), (2, 2.0), (2, 4.0), (5, 8.0)];
 
-/// One of these, each as often as it says.
+/// Draws a weighted random element.
 fn draw<T: Copy>(rng: &mut Rng, all: &[T], often: impl Fn(&T) -> u64) -> T {
     let mut rest = rng.below(all.iter().map(&often).sum());
     for one in all {
@@ -28,7 +28,7 @@ fn draw<T: Copy>(rng: &mut Rng, all: &[T], often: impl Fn(&T) -> u64) -> T {
     all[0]
 }
 
-/// So many nodes, each a machine.
+/// Generates `count` nodes, each on its own machine.
 pub fn nodes(count: usize, rng: &mut Rng) -> Vec<Offer> {
     let node = |number: usize| {
         let (_, gpus, model, cores) = match rng.below(1_000) < NO_GPU {
@@ -48,17 +48,17 @@ pub fn nodes(count: usize, rng: &mut Rng) -> Vec<Offer> {
     (0..count).map(node).collect()
 }
 
-/// The next task that somebody submits.
+/// Generates a task.
 pub fn task(number: u64, rng: &mut Rng) -> Request {
     let (_, gpus) = draw(rng, &TASKS, |kind| kind.0);
     let part = gpus > 0.0 && gpus < 1.0;
     let need = GpuNeed {
         count: if part { 1 } else { gpus as u32 },
-        // From a tenth to nine tenths.
+        // Between 0.1 and 0.9 of a GPU.
         milli: if part { 10 * rng.between(10, 90) as u32 } else { WHOLE },
         ..GpuNeed::default()
     };
-    // For each GPU, and for a task without one, some cores.
+    // 1 to 20 cores per GPU, or per task without one.
     let cores = rng.between(1, 20) * (gpus.ceil() as u64).max(1);
     let amounts = Amounts { cores: cores * 1_000, memory: cores * 3 * GIB, ..Amounts::default() };
     let gpus = (gpus > 0.0).then_some(need);
@@ -71,7 +71,7 @@ pub fn task(number: u64, rng: &mut Rng) -> Request {
     }
 }
 
-/// Tasks until so many hundredths of all GPUs are asked for.
+/// Generates tasks until they request `percent` of all GPUs.
 pub fn tasks_for(state: &State, percent: u64, rng: &mut Rng) -> Vec<Request> {
     let all: u64 = state.offers.iter().map(|offer| offer.gpus.len() as u64 * 1_000).sum();
     let (mut tasks, mut asked) = (Vec::new(), 0);
@@ -83,22 +83,22 @@ pub fn tasks_for(state: &State, percent: u64, rng: &mut Rng) -> Vec<Request> {
     tasks
 }
 
-/// A way to choose the node of a task. On it all take the fullest GPU that has room.
+/// A node selection policy. Within a node, all policies pick the fullest GPU that fits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rule {
-    /// [`plan`]'s own, `dense`.
+    /// The `dense` strategy of [`plan`].
     Own,
-    /// The first that has room.
+    /// The first node that fits.
     FirstFit,
-    /// That with the least left.
+    /// The node with the least capacity remaining.
     BestFit,
-    /// That with the best [`score`].
+    /// The node with the highest [`score`].
     Score,
-    /// Any that has room.
+    /// A random node that fits.
     Random,
 }
 
-/// All, with their names.
+/// All policies, with their names.
 pub const RULES: [(Rule, &str); 5] = [
     (Rule::Own, "Synod (dense)"),
     (Rule::FirstFit, "first fit"),
@@ -107,23 +107,23 @@ pub const RULES: [(Rule, &str); 5] = [
     (Rule::Random, "random"),
 ];
 
-/// Nomad's score of a node, by the parts of its cores and its memory that are free: 0 to 18.
+/// Returns Nomad's bin packing score, 0 to 18, from the free fractions of cores and memory.
 pub fn score(free_cores: f64, free_memory: f64) -> f64 {
     (20.0 - 10_f64.powf(free_cores) - 10_f64.powf(free_memory)).clamp(0.0, 18.0)
 }
 
-/// What was given out, hundredths.
+/// The utilization a policy reached.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Filled {
-    /// Tasks that got a place.
+    /// The number of tasks placed.
     pub placed: usize,
-    /// Of all GPUs.
+    /// Allocated GPUs, percent.
     pub gpus: f64,
-    /// Of all cores.
+    /// Allocated cores, percent.
     pub cores: f64,
 }
 
-/// Places what waits, one task after the other, and none ends.
+/// Places the pending tasks one by one. No task ever ends.
 pub fn fill(state: &State, rule: Rule, rng: &mut Rng) -> Filled {
     let mut room = Room::new(state);
     let mut given = Amounts::default();
@@ -155,7 +155,7 @@ fn choose(room: &Room<'_>, request: &Request, rule: Rule, rng: &mut Rng) -> Opti
         Some(Spot { node, taken })
     };
     let mut fit = (0..room.machine.len()).filter_map(spot);
-    // What is left of a node with the task on it, as parts of what it has.
+    // The node's free fractions after placing the task.
     let left = |spot: &Spot| {
         let machine = room.machine[spot.node];
         let (whole, free) =

@@ -1,4 +1,4 @@
-//! Why a request waits.
+//! Explains why a request is pending.
 
 use crate::machine::{Rest, Wanted};
 use crate::needs::licences_text;
@@ -8,26 +8,26 @@ use crate::shares::Shares;
 use crate::{Constraint, KINDS, Kind, Request, Running, State, WHOLE};
 use std::fmt;
 
-/// The attribute by which a node says that container images run there.
+/// The attribute by which a node advertises support for container images.
 pub const IMAGES: (&str, &str) = ("synod.images", "1");
-/// Who holds a place that is waited for is told of so many tasks at most.
+/// Maximum blocking tasks listed.
 const HOLDERS_MAX: usize = 5;
 
-/// What can be missing.
+/// A resource that can be lacking.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Part {
-    /// An amount; of GPUs only those that will do are counted.
+    /// A divisible resource. For GPUs, only suitable ones count.
     Amount(Kind),
-    /// Ports for a task that takes any.
+    /// Dynamic ports.
     Ports,
-    /// This port.
+    /// A static port.
     Port(u16),
-    /// Licences of the cluster, by name.
+    /// A licence pool, by name.
     Licence(String),
 }
 
 impl Part {
-    /// Its name in answers.
+    /// Returns the name used in responses.
     pub fn name(&self) -> String {
         match self {
             Part::Amount(kind) => kind.name().into(),
@@ -48,112 +48,111 @@ impl Part {
     }
 }
 
-/// Why a node does not take a task. Each is tested in this order, and a node counts for the
-/// first that it fails.
+/// The reason a node rejects a task. Each node counts toward the first reason that applies.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reason {
-    /// It is not what the request asks for.
+    /// The node violates this constraint.
     Unlike(Constraint),
-    /// It has no GPU.
+    /// The node has no GPU.
     NoGpu,
-    /// It has GPUs, and none of those that are asked for.
+    /// None of the node's GPUs is suitable.
     OtherGpus,
-    /// It has not so much of this at all.
+    /// The node's total capacity is too small.
     Small(Part),
-    /// Others have too much of it.
+    /// Too little of the resource is free.
     Busy(Part),
-    /// There is room, and the cluster lacks a licence.
+    /// The task fits, but too few licences are free.
     Licence,
-    /// There is room for some of the tasks, which only begin together.
+    /// Only part of the gang fits.
     Alone,
-    /// There is room, and it is kept for somebody who comes first.
+    /// The task fits, but the resources are reserved for an earlier request.
     Kept,
-    /// There is room, and it has ended sooner if it waits for this node.
+    /// The task fits, but finishes sooner by waiting for the named node.
     Slower(String),
-    /// There is room, and its queue has all that it may have.
+    /// The task fits, but its queue is at its limit.
     Queue,
 }
 
-/// A queue that has as much as it may have.
+/// A queue at its limit.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct QueueFull {
     /// Its name.
     pub queue: String,
-    /// What it has, billionths of the cluster.
+    /// Its usage, in billionths of the cluster.
     pub has: u64,
-    /// What it may have, thousandths of the cluster.
+    /// Its limit, in thousandths of the cluster.
     pub max: u32,
 }
 
-/// What is missing.
+/// A shortfall of one resource.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Lack {
-    /// Of what.
+    /// The resource.
     pub of: Part,
-    /// How much a task needs.
+    /// The amount needed.
     pub needs: u64,
-    /// How much there is: free, or in all if not even that is enough.
+    /// The free amount, or the total if even that is too small.
     pub has: u64,
 }
 
 impl Lack {
-    /// How much is missing.
+    /// Returns the missing amount.
     pub fn missing(&self) -> u64 {
         self.needs.saturating_sub(self.has)
     }
 }
 
-/// A task that is in the way.
+/// A task that holds a needed resource.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Holder {
-    /// Its job, or who has the grant.
+    /// The job name, or a reservation's owner.
     pub job: String,
     /// Its number in the job.
     pub task: u32,
-    /// It is no task but a grant to a program elsewhere.
+    /// Whether it is an external program's reservation.
     pub grant: bool,
-    /// When it has ended at the latest, if it said so.
+    /// The latest end time, if it has a run time limit.
     pub ends_ms: Option<u64>,
 }
 
-/// The node that lacks the least.
+/// The node that comes closest to fitting.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Nearest {
     /// Its name.
     pub node: String,
-    /// Whether it would do if it were empty.
+    /// Whether the task would fit if the node were empty.
     pub ever: bool,
-    /// What it lacks.
+    /// The shortfalls.
     pub lacks: Vec<Lack>,
-    /// Who has that, largest first.
+    /// The tasks that hold the lacking resources, largest first.
     pub holders: Vec<Holder>,
 }
 
-/// Why a request waits.
+/// An explanation of why a request is pending.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Why {
-    /// Each node once, by its first reason.
+    /// Node counts by reason. Each node counts once.
     pub reasons: Vec<(Reason, usize)>,
-    /// Whether it fits when nothing else runs.
+    /// Whether the request fits in an empty cluster.
     pub ever: bool,
-    /// For how many of how many tasks there is room, if they only begin together.
+    /// For a gang, the number of tasks that fit and the total.
     pub gang: Option<(usize, usize)>,
-    /// The node that lacks the least, of those that are what is asked for.
+    /// The closest node among those that satisfy the constraints.
     pub nearest: Option<Nearest>,
-    /// Its queue, if that has all that it may have.
+    /// The request's queue, if it is at its limit.
     pub queue: Option<QueueFull>,
-    /// Licences that the cluster lacks.
+    /// Licence shortfalls.
     pub licences: Vec<Lack>,
-    /// Who has those.
+    /// The tasks that hold those licences.
     pub licence_holders: Vec<Holder>,
-    /// When there is room at the latest, if that is known.
+    /// The time by which the request will fit, if known.
     pub free_ms: Option<u64>,
-    /// When this was so.
+    /// The time of this explanation.
     pub now_ms: u64,
 }
 
-/// What each node lacks for a request; `None` if it can begin now. It need not be among those
-/// that wait in the state; what is kept for others is looked at if it is.
+/// Explains what each node lacks for a request, or returns `None` if it can start now. Competing
+/// requests are considered only if the request is in `state.waiting`.
 pub fn why(state: &State, request: &Request) -> Option<Why> {
     let room = Room::new(state);
     let shares = Shares::new(state, room.all());
@@ -211,8 +210,8 @@ pub fn why(state: &State, request: &Request) -> Option<Why> {
     })
 }
 
-/// Why it does not begin where it fits: those who come first leave it nothing, or it has ended
-/// sooner if it waits.
+/// Explains why a request that fits is not placed: earlier requests take the resources, or it
+/// finishes sooner by waiting.
 fn stays_away(state: &State, request: &Request) -> Option<Reason> {
     let own = state.waiting.iter().position(|r| r == request)?;
     let plan = crate::plan(state, usize::MAX);
@@ -228,7 +227,7 @@ fn stays_away(state: &State, request: &Request) -> Option<Reason> {
     }
 }
 
-/// For how many of the tasks there is room.
+/// Counts how many of a gang's tasks fit.
 fn room_for(room: &Room<'_>, request: &Request) -> usize {
     let with = |count: usize| {
         let tasks = request.tasks[..count].to_vec();
@@ -238,8 +237,7 @@ fn room_for(room: &Room<'_>, request: &Request) -> usize {
     counts.partition_point(|count| with(*count))
 }
 
-/// What the cluster lacks for all of the request's tasks: free, or in all if not even that is
-/// enough.
+/// Returns the licence shortfalls for all of the request's tasks together.
 fn missing_licences(room: &Room<'_>, request: &Request) -> Vec<Lack> {
     let tasks = request.tasks.len() as u64;
     let lack = |(name, count): (&String, &u64)| {
@@ -253,7 +251,7 @@ fn missing_licences(room: &Room<'_>, request: &Request) -> Vec<Lack> {
     request.needs.licences.iter().filter_map(lack).collect()
 }
 
-/// Why a node does not take one task of the request; `None`: it has room.
+/// Returns why a node rejects one task of the request, or `None` if it fits.
 fn reason(room: &Room<'_>, node: usize, request: &Request, wanted: &Wanted<'_>) -> Option<Reason> {
     let attributes = &room.state.offers[node].attributes;
     if let Some(unlike) = request.constraints.iter().find(|c| !c.holds(attributes)) {
@@ -273,7 +271,7 @@ fn reason(room: &Room<'_>, node: usize, request: &Request, wanted: &Wanted<'_>) 
     })
 }
 
-/// What a node lacks for one task, if this is what it has: GPUs first, which fewest have.
+/// Returns one task's shortfalls against `rest`. GPUs, the rarest resource, come first.
 fn lacks(room: &Room<'_>, node: usize, rest: &Rest, wanted: &Wanted<'_>) -> Vec<Lack> {
     let machine = &room.machines[room.machine[node]];
     let mut all = Vec::new();
@@ -299,7 +297,8 @@ fn lacks(room: &Room<'_>, node: usize, rest: &Rest, wanted: &Wanted<'_>) -> Vec<
     all
 }
 
-/// The node that lacks the least: of what is free, or in all if no node could ever do.
+/// Finds the node with the smallest shortfall in free resources, or in total resources if the task
+/// fits on no empty node.
 fn nearest(room: &Room<'_>, wanted: &Wanted<'_>) -> Option<Nearest> {
     let allowed = || wanted.nodes.iter().copied();
     let whole = |node: usize| lacks(room, node, &room.whole.machines[room.machine[node]], wanted);
@@ -316,14 +315,14 @@ fn nearest(room: &Room<'_>, wanted: &Wanted<'_>) -> Option<Nearest> {
     let (node, lacks) =
         candidates.map(|node| (node, missing(node))).min_by_key(|(_, lacks)| far(lacks))?;
     if lacks.is_empty() {
-        // A gang waits beside a node that has room, or a licence is missing.
+        // One task fits here, so the gang or a licence is the obstacle.
         return None;
     }
     let holders = if ever { holders(room, node, &lacks) } else { Vec::new() };
     Some(Nearest { node: room.state.offers[node].node.clone(), ever, lacks, holders })
 }
 
-/// Who has of a machine what is missing there, largest first.
+/// Lists the tasks that hold the lacking resources on a machine, largest first.
 fn holders(room: &Room<'_>, node: usize, lacks: &[Lack]) -> Vec<Holder> {
     let machine = &room.state.offers[node].machine;
     let there = |name: &str| {
@@ -350,7 +349,7 @@ fn holder(running: &Running) -> Holder {
 }
 
 impl fmt::Display for Reason {
-    /// Said of nodes: "2 nodes …".
+    /// Completes a phrase such as "2 nodes …".
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Reason::Unlike(constraint)
@@ -401,7 +400,7 @@ impl Why {
         holders.iter().map(held).collect::<Vec<_>>().join(", ")
     }
 
-    /// The options that ask for what there is, if that helps.
+    /// Returns the flags that shrink the request to what is available, if that suffices.
     fn help(&self) -> Option<String> {
         let lacks = || self.nearest.iter().flat_map(|n| &n.lacks).chain(&self.licences);
         let help: Vec<String> = lacks().filter_map(hint).collect();
@@ -411,7 +410,7 @@ impl Why {
 }
 
 impl fmt::Display for Why {
-    /// A line for the nearest node, one for each reason, and what would help.
+    /// Writes lines for the closest node, each reason and a suggested fix.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.reasons.is_empty() {
             return write!(
@@ -452,7 +451,7 @@ impl fmt::Display for Why {
     }
 }
 
-/// A time that is left, for people: in the largest unit of which there are two.
+/// Formats a duration in the largest unit that fits at least twice.
 fn span(ms: u64) -> String {
     match ms.div_ceil(1_000) {
         seconds @ ..120 => format!("{seconds} s"),
@@ -461,15 +460,15 @@ fn span(ms: u64) -> String {
     }
 }
 
-/// The option that asks for what there is.
+/// Returns the flag that requests the available amount.
 fn hint(lack: &Lack) -> Option<String> {
     let Part::Amount(kind) = &lack.of else { return None };
     let has = match kind {
         Kind::Cores => format!("{}", lack.has as f64 / 1_000.0),
-        // In whole units, and not more than there is.
+        // Round down to whole units.
         Kind::Memory | Kind::Disk => format!("{}MiB", lack.has >> 20),
         Kind::Bandwidth => format!("{}Mbit", lack.has / 1_000_000),
-        // Who asked for shares is not helped by fewer of them.
+        // Count whole GPUs only: fewer shares would not help.
         Kind::Gpus => format!("{}", lack.has / u64::from(WHOLE)),
     };
     (!has.starts_with('0') || has.starts_with("0.")).then(|| format!("--{} {has}", kind.name()))
