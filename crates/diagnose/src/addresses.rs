@@ -1,12 +1,12 @@
-//! Members at whose addresses another one answers.
+//! Detects a member's address being answered by a different member.
 
 use crate::judge::{Certainty, Incident, told};
 use crate::links::{heard, returns};
 use crate::signals::Node;
 
-/// What speaks for it, of one member.
+/// Collects the evidence for one member.
 fn evidence(node: &Node, nodes: &[Node]) -> Vec<String> {
-    // Who lost its data comes back as a new member at the old address.
+    // A member that lost its data rejoins under a new ID at its old address.
     if returns(node, nodes) {
         return Vec::new();
     }
@@ -20,12 +20,12 @@ fn evidence(node: &Node, nodes: &[Node]) -> Vec<String> {
     asked.into_iter().chain(dialled).collect()
 }
 
-/// Whether another member answers at an address of this one.
+/// Returns whether another member answers at one of this member's addresses.
 pub(crate) fn is_misplaced(node: &Node, nodes: &[Node]) -> bool {
     !evidence(node, nodes).is_empty()
 }
 
-/// All of them are one incident: most often two have each other's.
+/// Reports all affected members as one incident, since usually two have swapped addresses.
 pub(crate) fn incident(nodes: &[Node]) -> Option<Incident> {
     let wrong: Vec<&Node> = nodes.iter().filter(|node| is_misplaced(node, nodes)).collect();
     let names: Vec<&str> = wrong.iter().map(|node| &*node.name).collect();

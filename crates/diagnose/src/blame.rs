@@ -1,17 +1,17 @@
-//! Which change fits an incident. It is a suspect and no proof: it came shortly before, and is of a kind
-//! that can have this effect in this place.
+//! Links incidents to the changes that may have caused them. A suspect is not proof: it is a recent
+//! change whose kind and location fit the incident.
 
 use crate::changes::{Changed, Kind, Timeline};
 use crate::judge::{Diagnosis, Incident};
 
-/// A change is a suspect for so long, ms.
+/// The time a change remains a suspect, ms.
 const SUSPECT_MS: u64 = 15 * 60_000;
-/// What is looked at only now and then may be seen so much later than its effect, ms.
+/// The maximum delay between a polled change's effect and its detection, ms.
 const SEEN_LATE_MS: u64 = 6_000;
-/// A load that ended so long before an incident did not cause it, ms.
+/// A load that ended this long before an incident is not a suspect, ms.
 const LOAD_LINGERS_MS: u64 = 30_000;
 
-/// Kinds of changes that can have a cause: those in its place, and those anywhere.
+/// Returns the kinds of change that can lead to `cause`: at the same location, and anywhere.
 fn suspects(cause: &str) -> (&'static [Kind], &'static [Kind]) {
     use Kind::*;
     match cause {
@@ -44,7 +44,8 @@ fn suspects(cause: &str) -> (&'static [Kind], &'static [Kind]) {
     }
 }
 
-/// Whether a place is this thing, or a link of it. No place is the whole cluster.
+/// Returns whether `place` is the changed object or one of its links. An empty place means the
+/// whole cluster.
 fn is_at(place: &str, change: &Changed) -> bool {
     let thing = &change.thing;
     let is_of_node = !matches!(change.kind, Kind::Service | Kind::Deployment | Kind::Load);
@@ -53,18 +54,19 @@ fn is_at(place: &str, change: &Changed) -> bool {
 }
 
 impl Timeline {
-    /// Gives each incident of a moment its change.
+    /// Attaches the suspect change to each incident.
     pub fn blame(&self, found: &mut Diagnosis, at_ms: u64) {
         for incident in &mut found.incidents {
             incident.change = self.fitting(incident, incident.since_ms.unwrap_or(at_ms));
         }
     }
 
-    /// The last change that fits an incident which began then.
+    /// Returns the latest change that fits an incident which began at `began_ms`.
     pub fn fitting(&self, incident: &Incident, began_ms: u64) -> Option<Changed> {
         let (here, anywhere) = suspects(incident.cause);
         let fits = |change: &&Changed| {
-            // A node says when it started: a restart against the incident did not cause it.
+            // Nodes report exact times, so a restart made in response to the incident is not
+            // blamed.
             let is_exact =
                 matches!(change.kind, Kind::Start | Kind::Stop | Kind::Setting | Kind::Version);
             let until_ms = began_ms + if is_exact { 0 } else { SEEN_LATE_MS };
@@ -72,7 +74,7 @@ impl Timeline {
                 && (anywhere.contains(&change.kind)
                     || here.contains(&change.kind) && is_at(&incident.node, change))
         };
-        // A stop is undone by the next start, and a load by its end.
+        // A stop is no suspect after the next start, nor a load after it ends.
         let holds = |change: &&Changed| {
             let undoes = |later: &Changed| {
                 (later.kind, &later.thing) == (Kind::Start, &change.thing)

@@ -1,13 +1,13 @@
-//! Alarms, because of which a cell refuses requests, and cells that nobody leads.
+//! Detects leaderless cells and alarms that make a cell reject requests.
 
 use crate::judge::{Certainty, Incident, told};
 use crate::signals::{Cell, Node, Signals};
 use std::collections::BTreeSet;
 
-/// An election takes less.
+/// Longer than an election takes.
 const LEADERLESS_MS: u64 = 5_000;
 
-/// Those of the first cell, and then of the others.
+/// Returns the incidents of the first cell, then those of the others.
 pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     let mut all = alarms(nodes, None);
     let names =
@@ -23,7 +23,7 @@ fn of<'a>(signals: &'a Signals, name: &str) -> Option<&'a Cell> {
     signals.cells.iter().find(|cell| cell.name == name)
 }
 
-/// `cell`: which of the others; none is the first one.
+/// Reports the alarms of `cell`, or of the first cell if `None`.
 fn alarms(nodes: &[Node], cell: Option<&str>) -> Vec<Incident> {
     let raised = |alarm: &str| {
         let has = |signals: &Signals| {
@@ -78,7 +78,8 @@ fn alarms(nodes: &[Node], cell: Option<&str>) -> Vec<Incident> {
     differs.into_iter().chain(full).collect()
 }
 
-/// If the first cell has no leader either, that is told of by itself.
+/// Reports a leaderless cell, unless the first cell has no leader either, which is reported
+/// separately.
 fn leaderless(nodes: &[Node], name: &str) -> Option<Incident> {
     let members =
         || told(nodes).filter_map(|(node, signals)| Some((node, signals, of(signals, name)?)));

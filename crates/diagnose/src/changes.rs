@@ -1,103 +1,104 @@
-//! What was changed in a cluster, and when: found by comparing what is with what was.
+//! A timeline of cluster changes, detected by comparing successive observations.
 //!
-//! **Invariant**: what is there at the first look is no change.
+//! **Invariant**: the first observation is the baseline and yields no changes.
 
 use crate::judge::{ASKED_TO, told};
 use crate::signals::{Node, Signals};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Changes that are kept. The most frequent kind makes room, so a busy one does not hide the others.
+/// Maximum changes retained. Eviction takes from the most frequent kind, so a noisy kind cannot
+/// displace the others.
 const CHANGES_MAX: usize = 1_000;
-/// Things of one kind that are compared.
+/// Maximum objects tracked per kind.
 const THINGS_MAX: usize = 5_000;
-/// A client's requests of one kind are a change from so many a second on.
+/// The requests per second at which a client's request pattern counts as a new load.
 const LOAD_RATE: f64 = 20.0;
-/// They are new again after so long without them, ms.
+/// A load that was absent this long counts as new again, ms.
 const LOAD_AGAIN_MS: u64 = 3_600_000;
-/// A clock has jumped if it moved by so much against the time that its process runs, ms.
+/// The drift between wall clock and process uptime that counts as a clock jump, ms.
 const JUMP_MS: u64 = 2_000;
 
-/// What a change is about.
+/// The kind of a change.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
     /// A node started.
     Start,
-    /// A node was told to stop.
+    /// A node was stopped gracefully.
     Stop,
-    /// A node has other settings.
+    /// A node's settings changed.
     Setting,
-    /// A node runs another release.
+    /// A node's version changed.
     Version,
-    /// A node shows another certificate.
+    /// A node's certificate changed.
     Certificate,
     /// A node's clock jumped.
     Clock,
-    /// Another node leads.
+    /// The leader changed.
     Leader,
-    /// Who is a member, and where.
+    /// Membership or a member's address changed.
     Member,
-    /// A cell and its quota.
+    /// A cell or its quota changed.
     Cell,
-    /// Users, roles and rights.
+    /// Users, roles or permissions changed.
     Users,
-    /// The releases of a registered service.
+    /// The versions of a registered service changed.
     Service,
-    /// A program that the cluster keeps up.
+    /// A deployed service changed.
     Deployment,
-    /// A machine that is to be empty.
+    /// A node drain started or ended.
     Drain,
-    /// A route of the balancer.
+    /// A load balancer route changed.
     Route,
-    /// A bucket of objects.
+    /// A bucket changed.
     Bucket,
-    /// A client asks for something new, and often.
+    /// A client began a new, frequent request pattern.
     Load,
 }
 
 /// One change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Changed {
-    /// When it was made or, if that is not known, seen; ms since 1970.
+    /// The time of the change, or of its detection if that is unknown; Unix time, ms.
     pub at_ms: u64,
-    /// What it is about.
+    /// The kind of change.
     pub kind: Kind,
-    /// Which one, by name.
+    /// The name of the changed object.
     pub thing: String,
-    /// In a sentence.
+    /// A one-sentence description.
     pub what: String,
 }
 
-/// What a node told last, as far as changes of it matter.
+/// The fields of a node's last report that are tracked for changes.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Was {
     started_ms: u64,
     version: String,
     certificate_ends_s: i64,
-    /// Its clock less the time that it runs.
+    /// The wall clock minus the uptime.
     zero_ms: u64,
     stopped: bool,
 }
 
-/// The changes so far, and what the next ones are found by.
+/// The recorded changes, and the baseline for detecting further ones.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Timeline {
-    /// In the order in which they were found.
+    /// In order of detection.
     changes: Vec<Changed>,
     things: BTreeMap<Kind, BTreeMap<String, String>>,
     nodes: BTreeMap<String, Was>,
     leader: String,
-    /// When each kind of load was seen last.
+    /// The time each load was last seen.
     loads: BTreeMap<String, u64>,
     #[serde(skip)]
     unsaved: bool,
 }
 
 impl Timeline {
-    /// All changes, the newest first.
+    /// Returns all changes, newest first.
     pub fn all(&self) -> Vec<Changed> {
         let mut all = self.changes.clone();
         all.sort_by_key(|change| change.at_ms);
@@ -109,12 +110,12 @@ impl Timeline {
         &self.changes
     }
 
-    /// When the load that a change tells of was seen last.
+    /// Returns the time the load behind a change was last seen.
     pub(crate) fn load_seen_ms(&self, change: &Changed) -> u64 {
         self.loads.get(&change.what).copied().unwrap_or_default()
     }
 
-    /// Whether there is something new to keep since this was asked last.
+    /// Returns and clears the flag for unsaved state.
     pub fn take_unsaved(&mut self) -> bool {
         std::mem::take(&mut self.unsaved)
     }
@@ -131,7 +132,7 @@ impl Timeline {
         self.unsaved = true;
     }
 
-    /// Takes in all things of a kind, each with its state in words.
+    /// Records the changes in all objects of a kind, given as pairs of name and state description.
     pub fn look(&mut self, at_ms: u64, kind: Kind, now: Vec<(String, String)>) {
         let now: BTreeMap<String, String> = now.into_iter().take(THINGS_MAX).collect();
         let Some(was) = self.things.insert(kind, now.clone()) else {
@@ -139,7 +140,7 @@ impl Timeline {
             return;
         };
         let noun = format!("{kind:?}");
-        // Beyond the limit, things come into sight and leave it without having changed.
+        // At the limit, objects enter and leave the tracked set without changing.
         let is_whole = now.len().max(was.len()) < THINGS_MAX;
         for (thing, state) in &now {
             let name = format!("{noun} {thing}");
@@ -155,14 +156,14 @@ impl Timeline {
             };
             self.note(at_ms, kind, thing, what);
         }
-        // A service that has lost its instances has a fault, which nobody has made.
+        // A service that lost its instances is a fault, not a deliberate change.
         let gone = was.keys().filter(|thing| !now.contains_key(*thing));
         for thing in gone.filter(|_| is_whole && kind != Kind::Service) {
             self.note(at_ms, kind, thing, format!("{noun} {thing} was removed"));
         }
     }
 
-    /// Takes in what the members tell.
+    /// Records the changes in the members' reports.
     pub fn hear(&mut self, at_ms: u64, nodes: &[Node]) {
         for node in nodes {
             match (&node.signals, &node.ended, self.nodes.get_mut(&node.name)) {
@@ -229,7 +230,7 @@ impl Timeline {
         }
     }
 
-    /// A new program, or a new layout of keys, shows as requests that nobody sent before.
+    /// Records new request patterns, which reveal a new client program or key layout.
     fn of_clients(&mut self, at_ms: u64, nodes: &[Node]) {
         self.loads.retain(|_, seen| at_ms.abs_diff(*seen) < LOAD_AGAIN_MS);
         let all = told(nodes).flat_map(|(_, signals)| &signals.asks);

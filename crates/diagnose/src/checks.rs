@@ -1,21 +1,21 @@
-//! How the checks of services' instances went over time, and which of them flap.
+//! Health check history and flap detection for service instances.
 
 use serde::Serialize;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Turns that are kept of an instance.
+/// Maximum transitions kept per instance.
 const TURNS_MAX: usize = 30;
-/// Instances that are remembered once they are gone.
+/// Maximum removed instances whose history is kept.
 const GONE_MAX: usize = 1_000;
-/// Bytes of a check's words that are kept.
+/// Maximum length of a check's message, bytes.
 const WHY_MAX: usize = 200;
-/// A check flaps if it has gone from passing to failing so often within this time, ms.
+/// A check is flapping if it went from passing to failing `FALLS` times within `WITHIN_MS`.
 const FALLS: usize = 3;
 const WITHIN_MS: u64 = 600_000;
-/// It has settled when nothing changed for two of its rounds, and at least for this, ms.
+/// Flapping ends after two of its periods without a transition, but no sooner than this, ms.
 const SETTLED_MS: u64 = 10_000;
 
-/// An instance as it is now.
+/// An instance's current health.
 #[derive(Clone, Copy, Debug)]
 pub struct Checked<'a> {
     /// Its service.
@@ -24,22 +24,22 @@ pub struct Checked<'a> {
     pub instance: &'a str,
     /// `healthy`, `failing` or `not checked`.
     pub state: &'static str,
-    /// What its check says.
+    /// The check's message.
     pub why: &'a str,
 }
 
-/// From when on an instance was how.
+/// A health transition of an instance.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Turn {
-    /// Ms since 1970.
+    /// Unix time, ms.
     pub at_ms: u64,
-    /// As [`Checked::state`], or `gone`.
+    /// A value of [`Checked::state`], or `gone`.
     pub state: &'static str,
-    /// What its check said then.
+    /// The check's message at that time.
     pub why: String,
 }
 
-/// The turns of all instances, by service and name.
+/// The health transitions of all instances, by service and instance name.
 #[derive(Default)]
 pub struct Checks(BTreeMap<String, BTreeMap<String, VecDeque<Turn>>>);
 
@@ -51,7 +51,7 @@ fn turn(turns: &mut VecDeque<Turn>, at_ms: u64, state: &'static str, why: &str) 
 }
 
 impl Checks {
-    /// Takes in all instances that there are at a moment.
+    /// Records the health of all current instances.
     pub fn look(&mut self, at_ms: u64, all: &[Checked]) {
         let now: BTreeMap<_, _> =
             all.iter().map(|one| ((one.service, one.instance), one)).collect();
@@ -79,12 +79,12 @@ impl Checks {
         self.0.retain(|_, instances| !instances.is_empty());
     }
 
-    /// The turns of a service's instances, the oldest first.
+    /// Returns the transitions of a service's instances, oldest first.
     pub fn of(&self, service: &str) -> BTreeMap<String, VecDeque<Turn>> {
         self.0.get(service).cloned().unwrap_or_default()
     }
 
-    /// How often its check has failed of late, if it flaps.
+    /// Returns the number of recent failures if the instance's check is flapping.
     pub fn flaps(&self, at_ms: u64, service: &str, instance: &str) -> Option<u32> {
         let turns = self.0.get(service)?.get(instance)?;
         let pairs = turns.iter().zip(turns.iter().skip(1));

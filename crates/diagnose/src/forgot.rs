@@ -1,15 +1,15 @@
-//! Members that had forgotten what they promised, because an old copy of their data was put back or
-//! their disk lost what it had said was written. They come back as new ones.
+//! Reports members that lost their consensus promises, because an old copy of their data was
+//! restored or their disk lost synced writes. They rejoin as new members.
 
 use crate::judge::{Certainty, Incident, Warning, told};
 use crate::signals::Node;
 
-/// It is told of for so long.
+/// The time the warning stays visible after the member starts.
 const LATELY_MS: u64 = 3_600_000;
 const REMEDY: &str = "if somebody put a copy of its data back, do not: a member fetches what it lacks from the \
                       others; if nobody did, look at the disk: it loses what it says is written";
 
-/// Those that have no vote yet.
+/// Reports the members that are not voters yet.
 pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     let learns = told(nodes).filter(|(_, signals)| !signals.forgot.is_empty() && !signals.votes);
     let incident = |(node, signals): (&Node, &crate::Signals)| Incident {
@@ -26,7 +26,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     learns.map(incident).collect()
 }
 
-/// Those that vote again.
+/// Warns about the members that are voters again.
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let lately = told(nodes).filter(|(_, signals)| {
         !signals.forgot.is_empty() && signals.votes && signals.up_ms < LATELY_MS

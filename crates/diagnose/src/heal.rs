@@ -1,13 +1,13 @@
-//! What a cluster can do about an incident by itself.
+//! Automatic remediation of incidents.
 
 use crate::judge::{Certainty, Diagnosis, Incident, told};
 use crate::signals::Node;
 
-/// Causes that slow down all writes if the node that has them leads, and nothing if it does not.
+/// Causes that slow down all writes only if the affected node is the leader.
 const SICK: [&str; 3] = ["slow disk", "short of CPU", "short of memory"];
 
-/// The incident for which the node of this name should give up its leadership, and who should lead
-/// instead; `None`: it does not lead, is well, or nobody would be better.
+/// Returns the incident for which node `own` should transfer leadership, and the successor. Returns
+/// `None` if it is not the leader, is healthy, or has no better successor.
 pub fn successor<'a>(found: &'a Diagnosis, own: &str) -> Option<(&'a Incident, &'a Node)> {
     let sick =
         |name: &str| found.incidents.iter().find(|i| i.node == name && SICK.contains(&i.cause));

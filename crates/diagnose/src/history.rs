@@ -1,27 +1,27 @@
-//! Incidents over time: when each began, and when it was over.
+//! Incident history, with start and end times.
 //!
-//! **Invariant**: what is seen only once is no incident. A node that starts, or a moment in which
-//! nobody leads, is none.
+//! **Invariant**: a single observation is not an incident, so a starting node or a brief election
+//! is not recorded.
 
 use crate::judge::{Diagnosis, Incident};
 use serde::Serialize;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Looks in a row that must find an incident before it counts.
+/// Consecutive observations needed to confirm an incident.
 const LOOKS: u32 = 3;
-/// Incidents that are remembered once they are over.
+/// Maximum resolved incidents retained.
 const KEPT: usize = 200;
 
-/// An incident with its times, ms since 1970.
+/// An incident with its start and end, Unix time, ms.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Past {
-    /// What was wrong, as it was seen last.
+    /// The incident as last observed.
     #[serde(flatten)]
     pub incident: Incident,
-    /// When it was seen first.
+    /// The time it was first observed.
     pub from_ms: u64,
-    /// When it was seen no more; `None`: it goes on.
+    /// The time it was resolved; `None` while it is ongoing.
     pub until_ms: Option<u64>,
 }
 
@@ -30,15 +30,15 @@ struct Open {
     seen: u32,
 }
 
-/// An incident is the same as long as its cause and its place are.
+/// An incident's identity: its cause and location.
 type Key = (&'static str, String);
 
 fn key(incident: &Incident) -> Key {
     (incident.cause, incident.node.clone())
 }
 
-/// Shortens a list of incidents, the newest first, to those that are remembered. The causes take turns: hundreds
-/// of services that fail must not push out the node that they ran on.
+/// Trims a newest-first list of incidents to the retention limit. Takes from each cause in turn, so
+/// hundreds of failed services cannot displace the failure of their node.
 pub fn remembered<T>(all: Vec<T>, cause: impl Fn(&T) -> &str) -> Vec<T> {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     let mut turn = |past| *counts.entry(cause(past)).and_modify(|count| *count += 1).or_default();
@@ -48,17 +48,16 @@ pub fn remembered<T>(all: Vec<T>, cause: impl Fn(&T) -> &str) -> Vec<T> {
     all.into_iter().zip(0..).filter(|(_, at)| kept.contains(at)).map(|(past, _)| past).collect()
 }
 
-/// See the file's header.
+/// Ongoing and resolved incidents.
 #[derive(Default)]
 pub struct History {
     open: BTreeMap<Key, Open>,
-    /// What ended last is first.
+    /// Most recently resolved first.
     over: Vec<Past>,
 }
 
 impl History {
-    /// Takes in what was found at a moment. Gives the incidents that begin to count with it, and
-    /// those that are over.
+    /// Records a diagnosis. Returns the newly confirmed and the newly resolved incidents.
     pub fn look(&mut self, at_ms: u64, found: &Diagnosis) -> (Vec<Past>, Vec<Past>) {
         let mut begun = Vec::new();
         let mut before = std::mem::take(&mut self.open);
@@ -83,7 +82,7 @@ impl History {
         (begun, ended)
     }
 
-    /// Those that count, the newest first.
+    /// Returns all confirmed incidents, newest first.
     pub fn all(&self) -> Vec<Past> {
         let open = self.open.values().filter(|open| open.seen >= LOOKS);
         let mut all: Vec<Past> =
@@ -92,7 +91,7 @@ impl History {
         all
     }
 
-    /// When an incident was seen first that is there now.
+    /// Returns the time an ongoing incident was first observed.
     pub fn since(&self, incident: &Incident) -> Option<u64> {
         self.open.get(&key(incident)).map(|open| open.past.from_ms)
     }

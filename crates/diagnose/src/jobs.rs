@@ -1,14 +1,14 @@
-//! What keeps the cluster's jobs from running.
+//! Detects problems that keep jobs from running.
 
 use crate::judge::{Certainty, Incident, Warning};
 use crate::signals::{Failing, Jobs, Node, Service};
 
-/// Who has waited for less was perhaps not looked at yet, s.
+/// The grace period for the scheduler to reach a pending task, s.
 const PATIENCE_S: u64 = 15;
-/// Whoever waits for so long is told of, s.
+/// The pending time that triggers a warning, s.
 const LONG_S: u64 = 3_600;
 
-/// What the leader tells of jobs: the others need not know the latest.
+/// Returns the leader's job signals, since followers may lag.
 fn jobs(nodes: &[Node]) -> Option<&Jobs> {
     let leads = |node: &&Node| {
         let told = node.signals.as_ref();
@@ -21,7 +21,7 @@ fn tasks(count: u64) -> String {
     if count == 1 { "1 task waits".into() } else { format!("{count} tasks wait") }
 }
 
-/// What is wrong with them now.
+/// Reports tasks that are pending because there are no workers or no scheduler.
 pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     let Some(jobs) = jobs(nodes).filter(|jobs| jobs.waiting > 0 && jobs.waits_s >= PATIENCE_S)
     else {
@@ -57,8 +57,8 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     Vec::new()
 }
 
-/// What the registry does not show of services: those that never start, and instances that pass their checks
-/// and fail their requests.
+/// Reports service problems that the registry does not show: services that never start, and
+/// instances that pass health checks but fail requests.
 pub(crate) fn of_services(nodes: &[Node], registered: &[Service]) -> Vec<Incident> {
     let Some(jobs) = jobs(nodes) else { return Vec::new() };
     let known = |name: &str| registered.iter().find(|service| service.name == name);
@@ -99,7 +99,7 @@ pub(crate) fn of_services(nodes: &[Node], registered: &[Service]) -> Vec<Inciden
     down.chain(failing).collect()
 }
 
-/// What may become an incident.
+/// Warns about unschedulable, long-pending and crashing jobs.
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let Some(jobs) = jobs(nodes).filter(|jobs| jobs.nodes > 0 && jobs.placed) else {
         return Vec::new();

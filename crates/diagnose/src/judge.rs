@@ -1,4 +1,4 @@
-//! From signals to causes.
+//! Derives incidents and warnings from signals.
 
 use crate::changes::Changed;
 use crate::signals::{Change, Node, Service, Signals};
@@ -8,91 +8,92 @@ use crate::{
 };
 use serde::Serialize;
 
-/// A log's write is slow from here on, ms.
+/// The log write latency that counts as slow, ms.
 const SLOW_MS: f64 = 100.0;
-/// And if it takes so many times what the others' take.
+/// A slow disk is singled out if it is this many times slower than the others.
 const SLOW_TIMES: f64 = 5.0;
-/// A single write that has not ended for so long hangs, ms.
+/// A single write outstanding for this long counts as hung, ms.
 const HANGS_MS: u64 = 500;
-/// An idle cluster puts up with writes that take up to so long on several nodes, ms.
+/// In an idle cluster, slow writes on several nodes are only a warning below this latency, ms.
 const IDLE_HANGS_MS: u64 = 5_000;
-/// An election is over within so long, ms.
+/// The time allowed for an election, ms.
 const ELECTS_MS: u64 = 3_000;
-/// Less free space than this, or than this part of the disk, is said to be little.
+/// Free disk space thresholds: an incident below `FREE_MIN` bytes or the fraction `FREE_PART`, a
+/// warning below `FREE_SOON`.
 const FREE_MIN: u64 = 1 << 30;
 const FREE_PART: f64 = 0.03;
 const FREE_SOON: f64 = 0.15;
-/// What a node notes last that was stopped in order.
+/// The exit reason of a node that was stopped gracefully.
 pub const ASKED_TO: &str = "it was told to stop";
-/// A node that ended by itself is of interest for so long.
+/// The time an unexpected exit is reported after the restart.
 const LATELY_MS: u64 = 3_600_000;
-/// A certificate that ends so soon is told of.
+/// The warning period before a certificate expires.
 const CERTIFICATE_SOON_S: i64 = 30 * 86_400;
-/// With so many incidents of one cause, the summary says how many they are.
+/// The number of incidents with one cause at which the summary gives a count.
 const MANY: usize = 4;
-/// Fewer writes say little.
+/// Minimum writes for a meaningful latency.
 const WRITES_MIN: u64 = 3;
 
-/// How sure a verdict is.
+/// The confidence in a verdict.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Certainty {
-    /// Nothing else fits.
+    /// No other cause fits.
     Certain,
-    /// It fits best.
+    /// This cause fits best.
     Likely,
-    /// It fits, and so do others.
+    /// This cause fits, but so do others.
     Possible,
 }
 
-/// Something that is wrong.
+/// A diagnosed fault.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Incident {
-    /// A word for the cause, for programs.
+    /// The machine-readable cause.
     pub cause: &'static str,
-    /// The node that it is about; empty: the cluster.
+    /// The affected node, link, service or client; empty for the whole cluster.
     pub node: String,
-    /// The cause in a sentence.
+    /// A one-sentence description.
     pub what: String,
-    /// How sure that is.
+    /// The confidence in the cause.
     pub certainty: Certainty,
-    /// What it does to clients.
+    /// The impact on clients.
     pub harm: String,
-    /// What speaks for it.
+    /// The supporting observations.
     pub evidence: Vec<String>,
-    /// What to do.
+    /// The suggested fix.
     pub remedy: String,
-    /// When it was seen first, ms since 1970, if that is known.
+    /// The time it was first observed, if known; Unix time, ms.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since_ms: Option<u64>,
-    /// The last change before that which could cause it.
+    /// The latest preceding change that could have caused it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub change: Option<Changed>,
 }
 
-/// Something that may become an incident.
+/// A condition that may become an incident.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Warning {
-    /// In a sentence.
+    /// A one-sentence description.
     pub what: String,
-    /// What to do.
+    /// The suggested fix.
     pub remedy: String,
 }
 
-/// How the cluster is.
+/// The cluster's health.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Diagnosis {
-    /// In a sentence.
+    /// A one-sentence summary.
     pub summary: String,
-    /// The worst first.
+    /// Incidents, most severe first.
     pub incidents: Vec<Incident>,
-    /// What harms nobody yet.
+    /// Conditions without impact so far.
     pub warnings: Vec<Warning>,
-    /// What was judged.
+    /// The member reports that were evaluated.
     pub nodes: Vec<Node>,
 }
 
-/// Judges a cluster by what its members tell, and the services that users run with it.
+/// Diagnoses a cluster from its members' signals and its registered services.
 pub fn judge(nodes: Vec<Node>, services: &[Service]) -> Diagnosis {
     let mut incidents = Vec::new();
     incidents.extend(runs_out::certificates(&nodes));
@@ -226,7 +227,8 @@ pub(crate) fn told(nodes: &[Node]) -> impl Iterator<Item = (&Node, &Signals)> {
     nodes.iter().filter_map(|node| Some((node, node.signals.as_ref()?)))
 }
 
-/// Whom most hold for the leader, of those that hear it. It may be too busy to answer here.
+/// Returns the leader named by the most nodes that can reach it. The leader itself may be too busy
+/// to respond.
 fn leader(nodes: &[Node]) -> Option<&Node> {
     let follows = |(node, signals): &(&Node, &Signals), id: &str| {
         let peer = signals.peers.iter().find(|peer| peer.id == id);
@@ -247,7 +249,7 @@ fn no_quorum(nodes: &[Node]) -> Option<Incident> {
     if majority && told(nodes).any(|(_, signals)| signals.leaders.last().is_some_and(is_new)) {
         return None;
     }
-    // Who lost its data needs a quorum itself.
+    // A member that lost its data needs a quorum to rejoin, so it cannot restore one.
     let can_help = |node: &&Node| node.signals.is_none() && !links::returns(node, nodes);
     let missing: Vec<&str> = nodes.iter().filter(can_help).map(|node| &*node.name).collect();
     let (what, remedy) = match majority {
@@ -281,7 +283,7 @@ fn no_quorum(nodes: &[Node]) -> Option<Incident> {
     })
 }
 
-/// A node stops when it cannot write to its log.
+/// Reports a nearly full disk. A node stops when it cannot write its log.
 fn full_disk(node: &Node) -> Option<Incident> {
     let (free, all) = node.signals.as_ref()?.disk?;
     if all == 0 || free >= FREE_MIN && free as f64 >= all as f64 * FREE_PART {
@@ -302,8 +304,8 @@ fn full_disk(node: &Node) -> Option<Incident> {
     })
 }
 
-/// Whether a slow disk is no different from the others, and hardly anybody waits for it: a build or a backup
-/// runs beside an idle cluster.
+/// Returns whether a slow disk is no outlier and delays hardly any request, as when a build or
+/// backup runs next to an idle cluster.
 fn is_harmless(slow: &Incident, nodes: &[Node]) -> bool {
     let ends = |s: &Signals| s.writing_ms.max(s.write_ms as u64) < IDLE_HANGS_MS;
     slow.certainty != Certainty::Certain
@@ -315,7 +317,7 @@ fn slow_disk(node: &Node, nodes: &[Node]) -> Option<Incident> {
     let own = node.signals.as_ref()?;
     let hangs = own.writing_ms >= HANGS_MS;
     let slow = own.writes >= WRITES_MIN && own.write_ms >= SLOW_MS;
-    // Who gets no processor is late with its writes, too.
+    // CPU starvation also delays writes.
     if !hangs && !slow || machine::is_late(own) {
         return None;
     }

@@ -1,11 +1,11 @@
-//! What is wrong with a cluster, where, why, and what to do: judged from what its nodes tell of
-//! themselves and of each other.
+//! Root cause analysis for a cluster: finds faults, their locations and their remedies from what
+//! the nodes report about themselves and each other.
 //!
 //! **Invariants**
-//! - A verdict is a function of the signals alone, and needs no quorum: any node can judge.
-//! - It names what speaks for it. Where nothing decides, it says so.
+//! - A verdict depends only on the signals and needs no quorum, so any node can compute it.
+//! - A verdict lists its evidence, and says so when that is inconclusive.
 //!
-//! **Must not know**: sockets, clocks, and which fault a test has made.
+//! **Must not know**: sockets, clocks, and which fault a test injected.
 
 mod addresses;
 mod blame;

@@ -1,22 +1,23 @@
-//! What members hear of each other: who is down, who stands still, and which of them are cut off.
+//! Detects down, stalled and partitioned members, and bad links, from the members' views of their
+//! peers.
 
 use crate::judge::{ASKED_TO, Certainty, Incident, told};
 use crate::runs_out::{self, NO_INODES};
 use crate::signals::{End, Node, Peer, Signals};
 use crate::{addresses, machine, restarts};
 
-/// A connection breaks when the other end does not take what is sent for two seconds. One that is open
-/// although nothing was heard for longer leads to a process that stands still.
+/// A connection breaks when its data goes unacknowledged for two seconds. If it stays open through
+/// a longer silence, the peer process is stalled.
 const STANDS_MS: u64 = 3_000;
-/// So does one on which nothing had to be sent again.
+/// Replaces `STANDS_MS` for a connection without retransmissions.
 const STANDS_UNLOST_MS: u64 = 1_000;
-/// A node that is stopped hands leadership over so shortly before, ms.
+/// A stopping node transfers leadership at most this long before it exits, ms.
 const HANDED_MS: u64 = 3_000;
-/// A round trip is long from here on, ms, if it is also so many times that of other links.
+/// A link is slow if its round trip is at least `SLOW_MS` and `SLOW_TIMES` that of the other links.
 const SLOW_MS: f64 = 50.0;
 const SLOW_TIMES: f64 = 5.0;
 const BUSY_TIMES: f64 = 3.0;
-/// A link loses packets from this part on. A few lost ones say little.
+/// The loss rate at which a link is lossy, and the minimum number of lost packets.
 const LOST: f64 = 0.02;
 const LOST_MIN: f64 = 3.0;
 
@@ -24,12 +25,12 @@ pub(crate) fn heard<'a>(signals: &'a Signals, node: &Node) -> Option<&'a Peer> {
     signals.peers.iter().find(|peer| peer.id == node.id)
 }
 
-/// Whether it is the process that answers late, and not the way there.
+/// Returns whether the delay is in the peer process rather than the network.
 fn is_busy(peer: &Peer) -> bool {
     peer.round_trip_ms >= SLOW_MS && peer.round_trip_ms >= peer.wire_ms * BUSY_TIMES
 }
 
-/// Whether its machine takes what is sent, and its process does not.
+/// Returns whether the peer's kernel accepts data while its process is stalled.
 fn stands(peer: &Peer) -> bool {
     let lossless = peer.sent > 0 && peer.lost == 0.0;
     let after = if lossless { STANDS_UNLOST_MS } else { STANDS_MS };
@@ -40,13 +41,13 @@ fn is_silent(peer: &Peer) -> bool {
     peer.suspected || !peer.connected
 }
 
-/// Whether it runs without its data, and waits until the cluster lets it in again.
+/// Returns whether a member is running without its data and waiting to rejoin.
 pub(crate) fn returns(node: &Node, nodes: &[Node]) -> bool {
     node.signals.is_none()
         && told(nodes).any(|(_, signals)| heard(signals, node).is_some_and(|peer| peer.returns))
 }
 
-/// A member that said why it ended.
+/// Builds the incident for a member that reported its exit reason.
 fn ended(node: &Node, end: &End, led: Option<String>) -> Incident {
     let (name, ago) = (&node.name, end.ago_ms / 1_000);
     if end.why.ends_with(NO_INODES) {
@@ -79,7 +80,7 @@ fn ended(node: &Node, end: &End, led: Option<String>) -> Incident {
     }
 }
 
-/// A member whose data are gone, or too old to go on with.
+/// Builds the incident for a member whose data is lost or too old to use.
 fn returning(node: &Node) -> Incident {
     let name = &node.name;
     Incident {
@@ -97,7 +98,7 @@ fn returning(node: &Node) -> Incident {
     }
 }
 
-/// A member that does not answer who judges.
+/// Diagnoses a member that does not respond to the diagnosing node.
 pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
     if node.signals.is_some()
         || restarts::is_away(node, nodes)
@@ -148,7 +149,7 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
         let remedy = format!("check {}'s machine and its network, then start the node", node.name);
         ("node down", Certainty::Likely, "does not run, or is cut off", remedy)
     } else if machine::any_late(nodes) {
-        // It is heard, and answers are late where there is no time for them.
+        // Some peer hears it, and CPU starvation explains the late response.
         return None;
     } else if let Some((_, peer)) = heard.iter().find(|(_, peer)| is_busy(peer)) {
         let (process, wire) = (peer.round_trip_ms, peer.wire_ms);
@@ -188,7 +189,7 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
     })
 }
 
-/// Whether this node led when it was heard last, in words.
+/// Returns a line of evidence if the node was the leader when last heard.
 fn led_before(node: &Node, signals: &Signals) -> Option<String> {
     let silence_ms = heard(signals, node).map_or(0, |peer| peer.silence_ms);
     let silence_ms = silence_ms.max(node.ended.as_ref().map_or(0, |end| end.ago_ms));
@@ -202,17 +203,17 @@ fn led_before(node: &Node, signals: &Signals) -> Option<String> {
         .then(|| format!("it was the leader until {:.1} s ago", present.ago_ms as f64 / 1e3))
 }
 
-/// Whether short answers come over this link, and long ones do not.
+/// Returns whether a link delivers small messages but drops large ones.
 fn is_narrow(nodes: &[Node], a: &Node, b: &Node) -> bool {
     let loses = |at: &Node, of: &Node| {
         let tells = at.signals.as_ref().zip(of.signals.as_ref());
         tells.is_some_and(|(signals, _)| heard(signals, of).is_some_and(|peer| peer.large_lost))
     };
-    // A busy process answers now and then, whatever the size.
+    // A starved process responds intermittently, whatever the message size.
     (loses(a, b) || loses(b, a)) && !machine::any_late(nodes)
 }
 
-/// Links on which packets above some size vanish. Heartbeats are small, so all seems well.
+/// Reports MTU black holes. Heartbeats are small, so such a link looks healthy.
 pub(crate) fn narrow(nodes: &[Node]) -> Vec<Incident> {
     let pairs =
         nodes.iter().enumerate().flat_map(|(i, a)| nodes[i + 1..].iter().map(move |b| (a, b)));
@@ -238,7 +239,7 @@ pub(crate) fn narrow(nodes: &[Node]) -> Vec<Incident> {
     pairs.filter(|(a, b)| is_narrow(nodes, a, b)).map(one).collect()
 }
 
-/// Members that both answer, and do not hear each other.
+/// Reports pairs of responsive members that cannot reach each other.
 pub(crate) fn cuts(nodes: &[Node]) -> Vec<Incident> {
     let all: Vec<(&Node, &Signals)> = told(nodes).collect();
     let mut found = Vec::new();
@@ -286,10 +287,10 @@ pub(crate) fn cuts(nodes: &[Node]) -> Vec<Incident> {
     found
 }
 
-/// Links that take much longer than the others.
+/// Reports links that are much slower than the others.
 pub(crate) fn slow(nodes: &[Node]) -> Vec<Incident> {
     let all: Vec<(&Node, &Signals)> = told(nodes).collect();
-    // What has to be sent again takes longer: that link is not slow by itself.
+    // Retransmissions add latency, so a lossy link is not also reported as slow.
     let lossy = losses(nodes);
     let loses = |a: &Node, b: &Node| {
         let ends = |(c, d, _): &(&Node, &Node, f64)| {
@@ -308,7 +309,7 @@ pub(crate) fn slow(nodes: &[Node]) -> Vec<Incident> {
     for (a, b, trip) in
         trips.iter().filter(|(a, b, trip)| *trip >= SLOW_MS && (&a.name, &a.id) < (&b.name, &b.id))
     {
-        // Where all links of a node are slow, it is the node.
+        // If all of a node's links are slow, the node is the cause.
         let others = trips.iter().filter(|(c, d, _)| {
             let ends = [&c.id, &d.id];
             !(ends.contains(&&a.id) && ends.contains(&&b.id))
@@ -337,7 +338,7 @@ pub(crate) fn slow(nodes: &[Node]) -> Vec<Incident> {
     found
 }
 
-/// Links that lose packets, and which part of them.
+/// Returns the lossy links with their loss rates.
 fn losses(nodes: &[Node]) -> Vec<(&Node, &Node, f64)> {
     let all: Vec<(&Node, &Signals)> = told(nodes).collect();
     let lost = |from: &Signals, to: &Node| {
@@ -347,11 +348,11 @@ fn losses(nodes: &[Node]) -> Vec<(&Node, &Node, f64)> {
     let mut links = Vec::new();
     for (i, (a, a_tells)) in all.iter().enumerate() {
         for (b, b_tells) in &all[i + 1..] {
-            // A kernel also sends again when a process without a processor delays the acknowledgement.
+            // The kernel also retransmits when a CPU-starved process delays acknowledgements.
             if machine::is_late(a_tells) || machine::is_late(b_tells) {
                 continue;
             }
-            // What one sends again, the other did not get, or its answer was lost.
+            // A retransmission means that the segment or its acknowledgement was lost.
             let part = lost(a_tells, b).max(lost(b_tells, a));
             links.extend((part >= LOST && !is_narrow(nodes, a, b)).then_some((*a, *b, part)));
         }
@@ -359,7 +360,7 @@ fn losses(nodes: &[Node]) -> Vec<(&Node, &Node, f64)> {
     links
 }
 
-/// Links that lose packets. If all of one node do, it is the node's network.
+/// Reports lossy links, or the node's network if all of one node's links are lossy.
 pub(crate) fn lossy(nodes: &[Node]) -> Vec<Incident> {
     let (links, answering) = (losses(nodes), told(nodes).count());
     let count =

@@ -1,35 +1,35 @@
-//! What clients do to a cluster: who asks for most of all, who does not read what it is sent, who loses
-//! its leases, and whose writes collide.
+//! Diagnoses client load: dominant clients, slow watchers, expired leases and write contention.
 
 use crate::judge::{Certainty, Incident, told};
 use crate::signals::{Asks, Node, Signals, Waits};
 use std::collections::BTreeMap;
 
-/// A client with at least this part of all requests, or of the time that they take, is told of.
+/// The share of all requests, or of request time, at which a client is named.
 const MOST: f64 = 0.5;
-/// Fewer requests a second, and fewer open at a time, are no load.
+/// Minimum requests per second, and minimum in-flight requests, that count as load.
 pub(crate) const RATE: f64 = 100.0;
 const OPEN: f64 = 1.0;
-/// So many leases that end within ten seconds are no usual end.
+/// The number of lease expirations within ten seconds that is abnormal.
 const LEASES: u64 = 100;
-/// Fewer are none either, if a client still wanted them: it renewed them when they had ended.
+/// Replaces `LEASES` if a client tried to renew the leases after they expired.
 const LEASES_WANTED: u64 = 20;
-/// Transactions collide if so many a second, and this part of their kind, find their condition false.
+/// Transactions are contended if at least this many per second, and this fraction, fail their
+/// condition.
 const COLLIDE_RATE: f64 = 50.0;
 const COLLIDE_PART: f64 = 0.8;
-/// What transactions are called among the requests.
+/// The method name of a transaction.
 const TXN: &str = "KV/Txn";
 
-/// Sums over nodes.
+/// A client's totals over all nodes.
 #[derive(Default)]
 struct Sum<'a> {
     rate: f64,
     open: f64,
-    /// The kind of request that takes most of it.
+    /// The request pattern with the most in flight.
     most: Option<&'a Asks>,
 }
 
-/// Who causes the load of these nodes, in words that speak for it; and what that one can do.
+/// Finds the client that dominates these nodes' load. Returns the evidence and a remedy.
 pub(crate) fn culprit(nodes: &[(&Node, &Signals)]) -> Option<(Vec<String>, String)> {
     let all = |of: fn(&Signals) -> f64| nodes.iter().map(|(_, s)| of(s)).sum::<f64>();
     let (rate, open) = (all(|s| s.requests), all(|s| s.open));
@@ -42,7 +42,7 @@ pub(crate) fn culprit(nodes: &[(&Node, &Signals)]) -> Option<(Vec<String>, Strin
             sum.most = Some(asks);
         }
     }
-    // Often those are not the same: a few long requests, and many short ones.
+    // Rate and time often point to different clients: many short requests, or a few long ones.
     let part = |of: f64, all: f64, least: f64| if all >= least { of / all } else { 0.0 };
     let parts = clients.into_iter().map(|(client, sum)| {
         let parts = (part(sum.rate, rate, RATE), part(sum.open, open, OPEN));
@@ -70,7 +70,7 @@ pub(crate) fn culprit(nodes: &[(&Node, &Signals)]) -> Option<(Vec<String>, Strin
     Some((evidence, remedy))
 }
 
-/// Clients that do not read what their watches are sent.
+/// Reports clients that do not read their watch streams.
 pub(crate) fn deaf(nodes: &[Node]) -> Vec<Incident> {
     let all = told(nodes).flat_map(|(node, signals)| signals.deaf.iter().map(move |d| (node, d)));
     let one = |(node, (client, streams)): (&Node, &(String, u64))| Incident {
@@ -87,14 +87,14 @@ pub(crate) fn deaf(nodes: &[Node]) -> Vec<Incident> {
     all.map(one).collect()
 }
 
-/// Requests a second at all nodes, by client and by what their keys begin with.
+/// Sums request rates over all nodes, by client and key prefix.
 fn rates<'a>(all: impl Iterator<Item = &'a Asks>) -> BTreeMap<(&'a str, &'a str), f64> {
     let mut sums = BTreeMap::new();
     all.for_each(|asks| *sums.entry((&*asks.client, &*asks.keys)).or_default() += asks.rate);
     sums
 }
 
-/// Leases that ended by themselves, and their keys with them.
+/// Reports mass lease expiry, which deletes the attached keys.
 pub(crate) fn leases(nodes: &[Node]) -> Option<Incident> {
     let ended = told(nodes).map(|(_, signals)| signals.leases_ended).max()?;
     let vain = told(nodes).flat_map(|(_, signals)| &signals.vain);
@@ -138,7 +138,8 @@ pub(crate) fn leases(nodes: &[Node]) -> Option<Incident> {
     }
 }
 
-/// Compare-and-swaps of which most are lost: each is agreed on and synced, and changes nothing.
+/// Reports compare-and-swaps that mostly fail. Each costs a consensus round and a sync, yet changes
+/// nothing.
 pub(crate) fn collisions(nodes: &[Node]) -> Option<Incident> {
     let of = |list: fn(&Signals) -> &[Asks]| {
         rates(told(nodes).flat_map(|(_, signals)| list(signals)).filter(|asks| asks.call == TXN))
@@ -172,7 +173,7 @@ pub(crate) fn collisions(nodes: &[Node]) -> Option<Incident> {
     })
 }
 
-/// Holders of locks that wait for each other: none of them goes on by itself.
+/// Reports lock holders that wait for each other in a cycle.
 pub(crate) fn deadlock(nodes: &[Node]) -> Option<Incident> {
     let waits = told(nodes).map(|(_, signals)| &signals.deadlock).find(|all| !all.is_empty())?;
     let why = waits.iter().map(|Waits { who, lock, whom }| match lock {

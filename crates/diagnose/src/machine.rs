@@ -1,32 +1,33 @@
-//! What a node's machine lacks: processors, memory, the right time.
+//! Detects problems with a node's machine: CPU, memory, file descriptors and clocks.
 
 use crate::judge::{Certainty, Incident, Warning, told};
 use crate::load;
 use crate::signals::{Node, Signals};
 
-/// The core's ticks come late for so much of the time: the process wants to run and cannot. Beside a
-/// compiler on each processor it is 0.02, beside eight programs on each 0.5.
+/// The fraction of time by which the core's ticks are late when the process is CPU-starved. It is
+/// 0.02 with one compiler per CPU, and 0.5 with eight programs per CPU.
 const LATE: f64 = 0.3;
-/// A node that uses less of a processor is not what keeps its machine busy.
+/// A node that uses less of one CPU than this is not the source of its machine's load.
 const OWN_LOAD: f64 = 0.25;
-/// With fewer writes to each log in three seconds, and fewer requests a second, hardly anybody waits.
+/// A cluster is idle below these rates: log writes per three seconds, and requests per second.
 const IDLE_WRITES: u64 = 10;
 const IDLE_WRITES_IN_MS: u64 = 3_000;
 const IDLE_REQUESTS: f64 = 20.0;
-/// Tasks wait for memory for so much of the time: the machine swaps.
+/// The memory pressure (fraction of time stalled) that indicates swapping.
 const MEMORY_WAIT: f64 = 0.2;
-/// That counts only while less than this part can be had: a process in a small control group waits, too.
+/// Memory pressure counts only below this available fraction, since a small cgroup also causes
+/// stalls.
 const MEMORY_SCARCE: f64 = 0.25;
-/// Less memory than this part can be had.
+/// The available fraction below which memory is short.
 const MEMORY_LEFT: f64 = 0.03;
-/// So many of the files that a process may have open are too many.
+/// The fraction of the file descriptor limit that triggers an incident.
 const FILES_MANY: f64 = 0.9;
-/// A whole process that stood still for so long was paused, or its machine was.
+/// A stall this long means that the process or its machine was paused.
 const STOOD_MS: u64 = 2_000;
-/// Clocks that differ by more are wrong.
+/// The clock skew that triggers an incident.
 const CLOCK_MS: i64 = 2_000;
 
-/// All of these that are to be seen.
+/// Returns all machine incidents.
 pub(crate) fn all(nodes: &[Node]) -> Vec<Incident> {
     let mut found = cpu(nodes);
     found.extend(told(nodes).filter_map(memory));
@@ -37,12 +38,12 @@ pub(crate) fn all(nodes: &[Node]) -> Vec<Incident> {
     found
 }
 
-/// Whether some node does.
+/// Returns whether any node is CPU-starved.
 pub(crate) fn any_late(nodes: &[Node]) -> bool {
     told(nodes).any(|(_, signals)| is_late(signals))
 }
 
-/// Whether a node wants to run, and cannot.
+/// Returns whether a node is CPU-starved.
 pub(crate) fn is_late(signals: &Signals) -> bool {
     signals.late >= LATE
 }
@@ -61,7 +62,7 @@ fn incident(cause: &'static str, node: &str, what: String, harm: &str) -> Incide
     }
 }
 
-/// Without a descriptor a node can neither take clients nor write its state.
+/// Reports descriptor exhaustion, which stops a node from accepting clients and writing its state.
 fn files((node, signals): (&Node, &Signals)) -> Option<Incident> {
     let (open, allowed) = signals.files?;
     if allowed == 0 || (open as f64) < allowed as f64 * FILES_MANY {
@@ -84,19 +85,19 @@ fn percent(part: f64) -> String {
     format!("{:.0} %", part * 100.0)
 }
 
-/// Whether the process is known to leave its machine's processors to others.
+/// Returns whether the process is known to use little CPU.
 fn uses_little(signals: &Signals) -> bool {
     signals.cpu_used.is_some_and(|used| used < OWN_LOAD)
 }
 
-/// Whether the cluster has next to nothing to do, so that a busy machine harms nobody yet.
+/// Returns whether the cluster is nearly idle, so that a busy machine has no impact yet.
 pub(crate) fn is_idle(nodes: &[Node]) -> bool {
     let writes = |s: &Signals| s.writes * IDLE_WRITES_IN_MS / s.writes_in_ms.max(IDLE_WRITES_IN_MS);
     told(nodes)
         .all(|(_, s)| uses_little(s) && writes(s) < IDLE_WRITES && s.requests < IDLE_REQUESTS)
 }
 
-/// One node that cannot run is short of processors; if most are, the load is too much.
+/// Reports CPU starvation per node, or one overload incident if most nodes are starved.
 fn cpu(nodes: &[Node]) -> Vec<Incident> {
     if is_idle(nodes) {
         return Vec::new();
@@ -131,7 +132,7 @@ fn cpu(nodes: &[Node]) -> Vec<Incident> {
         let name = &all.0.name;
         let what = format!("{name} waits for a processor");
         let harm = format!("requests by way of {name} take long; if it leads, all writes do");
-        // Where nothing goes on, whoever asks for anything takes all of the time.
+        // On an idle node, any client would account for all of the request time.
         let who = load::culprit(&[*all]).filter(|_| all.1.requests >= load::RATE);
         let who = who.map_or(Vec::new(), |(who, _)| who);
         Incident {
@@ -170,7 +171,7 @@ fn memory((node, signals): (&Node, &Signals)) -> Option<Incident> {
 
 fn stood((node, signals): (&Node, &Signals)) -> Option<Incident> {
     let name = &node.name;
-    // Who is short of processors stands still now and then.
+    // CPU starvation also causes occasional stalls.
     (signals.stood_ms >= STOOD_MS && !is_late(signals)).then(|| Incident {
         evidence: vec![format!("its whole process did nothing for {:.1} s", signals.stood_ms as f64 / 1e3)],
         remedy: format!(
@@ -186,7 +187,7 @@ fn stood((node, signals): (&Node, &Signals)) -> Option<Incident> {
     })
 }
 
-/// Wall clocks matter to people and to monitoring; leases do not depend on them.
+/// Reports clock skew. Wall clocks matter for people and monitoring; leases do not depend on them.
 fn clocks(nodes: &[Node]) -> Vec<Incident> {
     let mut ahead: Vec<i64> = told(nodes).map(|(node, _)| node.ahead_ms).collect();
     ahead.sort_unstable();
@@ -209,13 +210,13 @@ fn clocks(nodes: &[Node]) -> Vec<Incident> {
     told(nodes).filter_map(one).collect()
 }
 
-/// Nodes whose clocks show an earlier time than they have shown, and by how many seconds.
+/// Returns the nodes whose clocks went backwards, and by how many seconds.
 fn behind_themselves(nodes: &[Node]) -> Vec<(&str, u64)> {
     let back = told(nodes).filter(|(_, signals)| signals.clock_back_ms >= CLOCK_MS.unsigned_abs());
     back.map(|(node, signals)| (&*node.name, signals.clock_back_ms / 1_000)).collect()
 }
 
-/// If most clocks go back together, none differs from the others.
+/// Reports most clocks going backwards together, which shows no skew.
 fn clocks_back(nodes: &[Node]) -> Option<Incident> {
     let back = behind_themselves(nodes);
     let longest = back.iter().map(|(_, seconds)| *seconds).max()?;
@@ -243,7 +244,7 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
         what: format!("{} waits for a processor, though it has little to do", node.name),
         remedy: "see what else runs on its machine before more clients come".into(),
     });
-    // One clock that went back was most likely set right.
+    // A single clock that went backwards was probably corrected.
     let back = behind_themselves(nodes).into_iter().filter(|_| clocks_back(nodes).is_none());
     let back = back.map(|(name, seconds)| Warning {
         what: format!("{name}'s clock went back: it refuses new samples for {seconds} s more"),

@@ -1,21 +1,23 @@
-//! Mistakes that a client makes again and again while the cluster itself is well.
+//! Detects repeated client mistakes in an otherwise healthy cluster.
 
 use crate::judge::{Certainty, Incident, told};
 use crate::signals::{Asks, Mistakes, Node, Series, Signals};
 use std::collections::BTreeMap;
 
-/// Requests a second with bad credentials. A person who mistypes a password sends fewer.
+/// The threshold for requests with bad credentials, per second. A mistyped password causes fewer.
 const CREDENTIALS_RATE: f64 = 2.0;
-/// Watches a second from a compacted revision. A client that reads anew then sends one.
+/// The threshold for watches from a compacted revision, per second. A correct client sends one and
+/// then rereads.
 const COMPACTED_RATE: f64 = 5.0;
-/// Large reads a second, and how many are open at a time. A backup reads once.
+/// The thresholds for large reads: per second, and in flight. A backup reads only once.
 const LARGE_RATE: f64 = 1.0;
 const LARGE_OPEN: f64 = 0.2;
-/// This part of the connections that an address may have is too many, if it may have more than a few.
+/// The fraction of the per-address connection limit that triggers an incident. Limits below
+/// `CONNECTIONS_MIN` are ignored.
 const CONNECTIONS_PART: f64 = 0.9;
 const CONNECTIONS_MIN: u64 = 20;
 
-/// All of them, those that harm others first.
+/// Returns all client mistakes, starting with those that affect other clients.
 pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     let reads = most(nodes, |all| &all.large_reads);
     let reads = reads.filter(|asks| asks.rate >= LARGE_RATE && asks.open >= LARGE_OPEN);
@@ -29,7 +31,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     found
 }
 
-/// The kind of request with this mistake that is sent most often, summed over all nodes.
+/// Returns the most frequent request pattern with a mistake, summed over all nodes.
 fn most(nodes: &[Node], of: fn(&Mistakes) -> &Vec<Asks>) -> Option<Asks> {
     let mut sums: BTreeMap<_, Asks> = BTreeMap::new();
     for asks in told(nodes).flat_map(|(_, signals)| of(&signals.mistakes)) {

@@ -1,11 +1,11 @@
-//! Proxies that let other machines reach every service.
+//! Warns about proxies that expose every service to other machines.
 
 use crate::judge::{Warning, told};
 use crate::signals::Node;
 use std::collections::BTreeSet;
 
-/// The prefix of the keys in which such proxies keep their addresses, each bound to a session. It lies
-/// among the keys of jobs, where proxies already have the right to report their load.
+/// The key prefix under which such proxies register their addresses, each bound to a session. It is
+/// under the jobs prefix, where proxies already have permission to report their load.
 pub const EXPOSED_PROXIES: &str = "synod/job/exposed-proxy/";
 
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {

@@ -1,26 +1,26 @@
-//! Members that are missing because somebody stops or starts them.
+//! Suppresses incidents for members that are being stopped or started on purpose.
 //!
-//! **Invariant**: each excuse ends by itself, so a restart that fails becomes an incident.
+//! **Invariant**: every grace period expires, so a failed restart becomes an incident.
 
 use crate::judge::{ASKED_TO, Warning, told};
 use crate::links::{heard, returns};
 use crate::signals::{Node, Signals};
 
-/// A member that was told to stop, or that starts, is missed only after this, ms.
+/// The grace period for a member that was stopped gracefully or is starting, ms.
 const AWAY_MS: u64 = 60_000;
-/// Without a quorum nothing is written, so that is put up with for less, ms.
+/// The shorter grace period that applies without a quorum, when writes are blocked, ms.
 const ALL_AWAY_MS: u64 = 15_000;
-/// A node needs so long to dial its peers and to find a leader, ms.
+/// The time a node needs to connect to its peers and find a leader, ms.
 const SETTLES_MS: u64 = 5_000;
-/// What a node tells of its peers may be so old, ms.
+/// The maximum age of a node's peer information, ms.
 const STALE_MS: u64 = 500;
 
-/// Whether it may not have met its peers yet.
+/// Returns whether a node may not have connected to its peers yet.
 pub(crate) fn has_just_started(signals: &Signals) -> bool {
     (1..SETTLES_MS).contains(&signals.up_ms)
 }
 
-/// Why a member does not answer, if that is meant, and for how long that has been so, ms.
+/// Returns the reason for a member's planned absence, and its duration in ms.
 fn excuse(node: &Node, nodes: &[Node]) -> Option<(&'static str, u64)> {
     if node.signals.is_some() || returns(node, nodes) {
         return None;
@@ -31,7 +31,7 @@ fn excuse(node: &Node, nodes: &[Node]) -> Option<(&'static str, u64)> {
     if let Some(end) = &node.ended {
         return (end.why == ASKED_TO).then_some(("was told to stop a moment ago", end.ago_ms));
     }
-    // After a stop of all, those that are back first know nothing of the others.
+    // After a full shutdown, the first nodes to return know nothing about the others.
     let waits = |(_, signals): (&Node, &Signals)| {
         let never =
             heard(signals, node).is_none_or(|peer| peer.silence_ms + STALE_MS >= signals.up_ms);
@@ -42,12 +42,12 @@ fn excuse(node: &Node, nodes: &[Node]) -> Option<(&'static str, u64)> {
     (longest < ALL_AWAY_MS).then_some(("has not started yet", longest))
 }
 
-/// Whether it is missing on purpose, and not for long.
+/// Returns whether a member's absence is planned and within the grace period.
 pub(crate) fn is_away(node: &Node, nodes: &[Node]) -> bool {
     excuse(node, nodes).is_some_and(|(_, ms)| ms < AWAY_MS)
 }
 
-/// Whether nobody leads only because the cluster is being stopped or started just now.
+/// Returns whether a shutdown or startup in progress explains the lack of a leader.
 pub(crate) fn explain_no_leader(nodes: &[Node]) -> bool {
     let missing: Vec<&Node> = nodes.iter().filter(|node| node.signals.is_none()).collect();
     let is_recent = |node: &&Node| excuse(node, nodes).is_some_and(|(_, ms)| ms < ALL_AWAY_MS);

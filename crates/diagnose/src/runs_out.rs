@@ -1,19 +1,20 @@
-//! What comes to its end without a fault of a machine: certificates, inodes, room for old versions, copies.
+//! Detects expiry and exhaustion: certificates, inodes, quota taken by old versions, and object
+//! replicas.
 
 use crate::judge::{Certainty, Incident, Warning, told};
 use crate::signals::{Node, Signals};
 
-/// Of a quota, when it is used up soon.
+/// The fraction of the quota that counts as nearly full.
 const USED_PART: f64 = 0.8;
-/// Of what is used, when old versions are much of it.
+/// The fraction of usage in old versions that makes compaction worthwhile.
 const OLD_PART: f64 = 0.3;
-/// Inodes are used up if fewer are free than this, and than this part of all.
+/// Inodes are exhausted when the free count is below both this number and this fraction.
 const INODES_MIN: u64 = 1_000;
 const INODES_PART: f64 = 0.02;
-/// What a node adds to its last words if that is so.
+/// The suffix of a node's exit reason when it ran out of inodes.
 pub const NO_INODES: &str = "its disk has no inodes left";
 
-/// A disk with free bytes takes no new file without an inode.
+/// Reports inode exhaustion, which prevents new files even if space is free.
 pub(crate) fn inodes(node: &Node) -> Option<Incident> {
     let ((free, all), name) = (node.signals.as_ref()?.inodes?, &node.name);
     (free < INODES_MIN && (free as f64) < all as f64 * INODES_PART).then(|| {
@@ -39,7 +40,7 @@ pub(crate) fn of_inodes(name: &str, what: String, evidence: String) -> Incident 
     }
 }
 
-/// A certificate that has ended: whoever shows it is refused, also by the other members.
+/// Reports expired certificates, which both clients and peers reject.
 pub(crate) fn certificates(nodes: &[Node]) -> Option<Incident> {
     let has_ended = |(_, signals): &(&Node, &Signals)| {
         let now_s = (signals.clock_ms / 1_000) as i64;
@@ -62,7 +63,7 @@ pub(crate) fn certificates(nodes: &[Node]) -> Option<Incident> {
     })
 }
 
-/// Objects of which a node could not make its copy again: perhaps nobody has one any more.
+/// Reports objects whose replica a node could not repair, and which may be lost.
 pub(crate) fn objects(nodes: &[Node]) -> Vec<Incident> {
     let lost = told(nodes).filter(|(_, signals)| signals.lost_copies > 0);
     let one = |(node, signals): (&Node, &Signals)| {
@@ -87,7 +88,7 @@ pub(crate) fn objects(nodes: &[Node]) -> Vec<Incident> {
     lost.map(one).collect()
 }
 
-/// A quota that old versions use up: they can go, and no data with them.
+/// Warns when old versions fill the quota. Compaction removes them without data loss.
 pub(crate) fn versions(nodes: &[Node]) -> Option<Warning> {
     let (_, signals) = told(nodes).max_by_key(|(_, signals)| signals.applied)?;
     let (used, quota, old) = (signals.used_bytes, signals.quota_bytes, signals.old_bytes);

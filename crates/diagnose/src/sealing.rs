@@ -1,10 +1,10 @@
-//! Secrets that are not sealed, and nodes that cannot open those that are.
+//! Warns about unsealed secrets, and about nodes that cannot decrypt sealed ones.
 
 use crate::judge::{Warning, told};
 use crate::signals::Node;
 use serde::{Deserialize, Serialize};
 
-/// What is wrong with the sealing of secrets at one node.
+/// A node's problem with the sealing of secrets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SealingProblem {

@@ -1,17 +1,17 @@
-//! What is wrong with the services that users run: which one is the cause, and which only suffer.
+//! Diagnoses user services, separating root causes from failing dependents.
 //!
-//! **Invariant**: a service that fails because another one does is named with that one, never as an
-//! incident of its own.
+//! **Invariant**: a service that fails because of a dependency is listed in that dependency's
+//! incident, never as its own.
 
 use crate::judge::{Certainty, Incident, Warning};
 use crate::signals::{Release, Service};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Instances or services that an incident names.
+/// Maximum instances or services named in an incident.
 const NAMED_MAX: usize = 5;
 
 impl Service {
-    /// Nobody can use it.
+    /// Returns whether the service has instances, but none that is steadily healthy.
     fn is_down(&self) -> bool {
         self.instances > 0 && self.steady() == 0
     }
@@ -20,16 +20,16 @@ impl Service {
         self.steady() < self.instances
     }
 
-    /// Instances that are healthy, and not only for a moment.
+    /// Counts the instances that are healthy and not flapping.
     fn steady(&self) -> u32 {
         self.healthy.saturating_sub(self.flapping_healthy)
     }
 }
 
-/// For each service by its name, some others.
+/// Adjacency lists by service name.
 type Edges<'a> = BTreeMap<&'a str, Vec<&'a str>>;
 
-/// All that these lead to, directly or by way of others.
+/// Returns the services transitively reachable from `from`.
 fn reached<'a>(edges: &Edges<'a>, from: &'a str) -> BTreeSet<&'a str> {
     let (mut found, mut next) = (BTreeSet::new(), vec![from]);
     while let Some(name) = next.pop() {
@@ -38,12 +38,13 @@ fn reached<'a>(edges: &Edges<'a>, from: &'a str) -> BTreeSet<&'a str> {
     found
 }
 
-/// Who needs whom.
+/// The service dependency graph.
 #[derive(Default)]
 struct Needs<'a> {
     named: BTreeMap<&'a str, &'a Service>,
     needed_by: Edges<'a>,
-    /// Those that need one which is down or gone. Of those that need each other, each is a cause.
+    /// Services that depend on one that is down or missing. In a dependency cycle, each member is a
+    /// root cause.
     suffer: BTreeSet<&'a str>,
 }
 
@@ -65,18 +66,18 @@ impl<'a> Needs<'a> {
         own
     }
 
-    /// Services that fail, and need this one.
+    /// Returns the failing services that depend on `of`, directly or indirectly.
     fn victims(&self, of: &'a str) -> Vec<&'a str> {
         let fails = |name: &&str| *name != of && self.named[name].fails();
         reached(&self.needed_by, of).into_iter().filter(fails).collect()
     }
 
-    /// Whether it fails, and not because of another one.
+    /// Returns whether a service fails for a reason other than its dependencies.
     fn is_cause(&self, service: &Service) -> bool {
         service.fails() && !self.suffer.contains(&service.name[..])
     }
 
-    /// Services without any instance that others need, which fail.
+    /// Returns the dependencies that have no instances, each with its failing dependents.
     fn gone(&self) -> impl Iterator<Item = (&'a str, Vec<&'a str>)> {
         let gone = self.needed_by.keys().filter(|name| !self.named.contains_key(*name));
         gone.map(|name| (*name, self.victims(name))).filter(|(_, by)| !by.is_empty())
@@ -102,7 +103,7 @@ fn harm_with(victims: &[&str]) -> String {
     }
 }
 
-/// What is wrong with them now, first what makes most others fail.
+/// Returns the service incidents, those with the most failing dependents first.
 pub(crate) fn incidents(all: &[Service]) -> Vec<Incident> {
     let needs = Needs::among(all);
     let mut found: Vec<_> =
@@ -157,7 +158,7 @@ fn down(service: &Service, victims: &[&str]) -> Incident {
 const STEADY_IT: &str =
     "run the check by hand to see why it fails; if it is only slow, give it more time";
 
-/// It comes and goes, and no instance stays.
+/// Builds the incident for a flapping service without a steady instance.
 fn flaps(service: &Service) -> Incident {
     let name = &service.name;
     let words = |(instance, times): &(String, u32)| {
@@ -172,7 +173,7 @@ fn flaps(service: &Service) -> Incident {
     }
 }
 
-/// All instances of a release fail, and all others are well.
+/// Reports a version whose instances all fail while all others are healthy.
 fn bad_release(service: &Service) -> Option<Incident> {
     let is_bad = |release: &&Release| release.healthy == 0;
     let (bad, good): (Vec<&Release>, Vec<&Release>) = service.releases.iter().partition(is_bad);
@@ -193,7 +194,7 @@ fn bad_release(service: &Service) -> Option<Incident> {
         format!("{name} fails with version {}, and not with {}", versions(&bad), versions(&good));
     let harm = format!("{left} of {} instances serve its requests", service.instances);
     Some(Incident {
-        // One instance may fail for a reason of its own.
+        // A single instance may fail for an unrelated reason.
         certainty: if failing > 1 { Certainty::Likely } else { Certainty::Possible },
         evidence,
         remedy: format!("run {} there again, or see `synod service list {name}`", versions(&good)),
@@ -201,7 +202,7 @@ fn bad_release(service: &Service) -> Option<Incident> {
     })
 }
 
-/// What may become an incident.
+/// Warns about flapping checks, partial failures and missing dependencies.
 pub(crate) fn warnings(all: &[Service]) -> Vec<Warning> {
     let (needs, mut found) = (Needs::among(all), Vec::new());
     for service in all {

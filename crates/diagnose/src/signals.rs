@@ -1,118 +1,120 @@
-//! What a node can measure.
+//! The measurements that nodes report for diagnosis.
 
 use serde::{Deserialize, Serialize};
 
-/// What a node tells of itself. Times are those of the last ten seconds.
+/// A node's self-report. Measurements cover the last ten seconds unless noted.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Signals {
-    /// Which member it is; empty: not told.
+    /// The member ID; empty if not reported.
     pub id: String,
-    /// Whom it holds for the leader, by id; empty: it knows none.
+    /// The ID of the leader it knows; empty if none.
     pub leader: String,
-    /// The present term.
+    /// The current term.
     pub term: u64,
-    /// Whether it has a vote.
+    /// Whether it is a voter.
     pub votes: bool,
-    /// What it had forgotten of its promises when it started, so that it was made anew.
+    /// A description of the promises it had lost at startup, which forced a rebuild.
     pub forgot: String,
-    /// Last index that it has applied.
+    /// The last applied log index.
     pub applied: u64,
-    /// The keyspace's revision here.
+    /// The local keyspace revision.
     pub revision: i64,
-    /// Writes to its log, of the last three seconds; of longer, if it was kept from running.
+    /// Log writes in the last three seconds, or in a longer window if the process was stalled.
     pub writes: u64,
-    /// The time that these are of, ms; 0: not told.
+    /// The window for `writes`, ms; 0 if not reported.
     pub writes_in_ms: u64,
-    /// Mean time of such a write with its sync, ms.
+    /// The mean latency of a log write including its sync, ms.
     pub write_ms: f64,
-    /// For how long the present one has lasted, ms; 0: there is none.
+    /// The age of the outstanding log write, ms; 0 if there is none.
     pub writing_ms: u64,
-    /// Part of the time in which some task of the machine waited for its disks, 0 to 1.
+    /// I/O pressure: the fraction of time some task on the machine waited for a disk, 0 to 1.
     pub io_wait: f64,
-    /// The same for processors.
+    /// CPU pressure, measured the same way.
     pub cpu_wait: f64,
-    /// How much of one processor its process used, if it tells.
+    /// The process's CPU usage as a fraction of one CPU, if reported.
     pub cpu_used: Option<f64>,
-    /// How late the core's ticks came, as a part of the time: it wanted to run, and could not.
+    /// The lateness of the core's ticks as a fraction of time, a measure of CPU starvation.
     pub late: f64,
-    /// The longest time for which the whole process stood still, ms.
+    /// The longest stall of the whole process, ms.
     pub stood_ms: u64,
-    /// Bytes of memory that could be had, and all.
+    /// Available and total memory, bytes.
     pub memory: Option<(u64, u64)>,
-    /// Part of the time in which some task waited for memory.
+    /// Memory pressure: the fraction of time some task waited for memory.
     pub memory_wait: f64,
-    /// Wall-clock time, ms since 1970; 0: not told.
+    /// The wall clock as Unix time, ms; 0 if not reported.
     pub clock_ms: u64,
-    /// By how much that is behind the latest time that it has shown, ms.
+    /// The wall clock's lag behind its highest earlier reading, ms.
     pub clock_back_ms: u64,
-    /// When the process started, ms since 1970; 0: not told.
+    /// The process's start as Unix time, ms; 0 if not reported.
     pub started_ms: u64,
-    /// Settings that differ from those of the process before it, in words.
+    /// Descriptions of the settings that changed since the previous process.
     pub new_settings: Vec<String>,
-    /// Its release.
+    /// The Synod version.
     pub version: String,
-    /// Since when the process runs, ms.
+    /// The process's uptime, ms.
     pub up_ms: u64,
-    /// How the process before it ended, if that is known.
+    /// The previous process's exit reason, if known.
     pub before: String,
-    /// Why this one is about to end; empty: it is not.
+    /// The reason this process is about to exit; empty if it is not.
     pub ends: String,
-    /// Bytes free on the disk with the data, and its size.
+    /// Free and total bytes of the data disk.
     pub disk: Option<(u64, u64)>,
-    /// Inodes that are free there, and all.
+    /// Free and total inodes of the data disk.
     pub inodes: Option<(u64, u64)>,
-    /// Files and connections that its process has open, and how many it may have.
+    /// Open file descriptors and their limit.
     pub files: Option<(u64, u64)>,
-    /// Alarms that are raised in the cluster: `NOSPACE`, `CORRUPT`.
+    /// Active cluster alarms: `NOSPACE`, `CORRUPT`.
     pub alarms: Vec<String>,
-    /// Its members in other cells than the first.
+    /// Its replicas of cells other than the first.
     pub cells: Vec<Cell>,
-    /// Copies of objects that it should have and could not restore yet.
+    /// Object replicas it should hold but could not repair yet.
     pub lost_copies: u64,
-    /// Where everybody may read and write, though nobody has asked for it.
+    /// Addresses that allow unauthenticated reads and writes without an explicit opt-in.
     pub open_addresses: Vec<String>,
-    /// What is wrong with the sealing of secrets there.
+    /// The node's problem with the sealing of secrets, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sealing: Option<crate::SealingProblem>,
-    /// Bytes of the first cell's keyspace, of its old versions among them, and its quota; 0: it has none.
+    /// Bytes of the first cell's keyspace, of the old versions in it, and of its quota (0 if it has
+    /// none).
     pub used_bytes: u64,
     /// See `used_bytes`.
     pub old_bytes: u64,
     /// See `used_bytes`.
     pub quota_bytes: u64,
-    /// When the first certificate that it shows ends, Unix time, s; 0: it has none.
+    /// The earliest expiry of its certificates as Unix time, s; 0 if it has none.
     pub certificate_ends_s: i64,
-    /// After how long without a leader it stands for election, ms; 0: not told.
+    /// The election timeout, ms; 0 if not reported.
     pub election_ms: u64,
-    /// Requests of clients a second, and how many are open at a time, in the mean.
+    /// Client requests per second, and the mean number in flight.
     pub requests: f64,
     /// See `requests`.
     pub open: f64,
-    /// Who asks for most.
+    /// The heaviest request patterns.
     pub asks: Vec<Asks>,
-    /// Who asks in vain most: renews what has ended, or writes on a condition that does not hold.
+    /// The heaviest futile request patterns: renewals of expired leases, and writes whose condition
+    /// fails.
     pub vain: Vec<Asks>,
-    /// Clients that do not read what their watches are sent, and on how many streams.
+    /// Clients that do not read their watch streams, each with its stream count.
     pub deaf: Vec<(String, u64)>,
-    /// What its clients do wrong.
+    /// Its clients' mistakes.
     pub mistakes: Mistakes,
-    /// Its series, if it may have hardly any more.
+    /// Its time series statistics, if it is close to the series limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub series: Option<Series>,
-    /// Leases that nobody renewed in time.
+    /// The number of expired leases.
     pub leases_ended: u64,
-    /// The other members, as it hears them.
+    /// Its view of the other members.
     pub peers: Vec<Peer>,
-    /// Changes of leader that it saw, newest last.
+    /// Observed leader changes, oldest first.
     pub leaders: Vec<Change>,
-    /// The cluster's jobs, if it leads.
+    /// The cluster's job status, if it is the leader.
     pub jobs: Jobs,
-    /// Sessions that wait for each other in a circle, if it leads.
+    /// A cycle of waiting sessions, if it is the leader.
     pub deadlock: Vec<Waits>,
-    /// Its clients of ZooKeeper's protocol.
+    /// The status of its ZooKeeper API.
     pub zookeeper: ZooKeeper,
-    /// Addresses beyond loopback at which proxies serve every service by name, if it leads.
+    /// Non-loopback addresses at which proxies serve every service by name, if it is the leader.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub exposed_proxies: Vec<String>,
     /// Snapshots of the first cell that it is sending.
@@ -126,45 +128,45 @@ pub struct Signals {
 pub struct SnapshotTransfer {
     /// The receiver's id.
     pub to: String,
-    /// Bytes that it has acknowledged.
+    /// Bytes the receiver has acknowledged.
     pub sent_bytes: u64,
-    /// An estimate of all bytes.
+    /// The estimated total size.
     pub total_bytes: u64,
 }
 
-/// What clients of a node do wrong, those that do so most.
+/// The most frequent mistakes of a node's clients.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Mistakes {
-    /// Requests with credentials that are not valid.
+    /// Requests with invalid credentials.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub credentials: Vec<Asks>,
-    /// Watches from a revision that was compacted.
+    /// Watches from a compacted revision.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub compacted: Vec<Asks>,
-    /// Reads of megabytes without a limit.
+    /// Multi-megabyte reads without a limit.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub large_reads: Vec<Asks>,
-    /// The address with most connections, how many it has, and how many one may have.
+    /// The address with the most connections, its connection count, and the per-address limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub connections: Option<(String, u64, u64)>,
 }
 
-/// The series that a node has in memory.
+/// Statistics on a node's in-memory time series.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Series {
-    /// How many.
+    /// The number of series.
     pub count: u64,
-    /// How many it may have.
+    /// The series limit.
     pub limit: u64,
-    /// The metric with most of them, and how many that has.
+    /// The metric with the most series, and their count.
     pub metric: (String, u64),
-    /// That metric's label with most values, and how many it has.
+    /// That metric's highest-cardinality label, and its number of values.
     pub label: (String, u64),
 }
 
-/// An instance that answers requests of the balancers with errors.
+/// An instance that returns errors to the load balancers.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Failing {
@@ -172,75 +174,76 @@ pub struct Failing {
     pub service: String,
     /// Its name.
     pub instance: String,
-    /// Requests of the last half minute.
+    /// Requests in the last 30 s.
     pub requests: u64,
-    /// Those that got a status from 500 to 599.
+    /// Requests with a 5xx status.
     pub failed: u64,
 }
 
-/// ZooKeeper's clients at a node. Troubles are those of the last minute, and name clients by address.
+/// The status of a node's ZooKeeper API. Problems cover the last minute and identify clients by
+/// address.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ZooKeeper {
-    /// Whether it listens for them.
+    /// Whether the API is listening.
     pub listens: bool,
-    /// Sessions that are connected.
+    /// Connected sessions.
     pub sessions: usize,
     /// Their watches.
     pub watches: usize,
-    /// Why clients get no new session; empty: they do.
+    /// The reason new sessions are refused; empty if they are not.
     pub no_session: String,
-    /// Who came back when its session was over, and how often.
+    /// Clients that reconnected to an expired session, with counts.
     pub expired: Vec<(String, u64)>,
-    /// Who asked for what is not built, and for what.
+    /// Clients that requested an unimplemented feature, with the feature.
     pub not_built: Vec<(String, String)>,
-    /// Who showed no certificate of a user.
+    /// Clients that presented no user certificate.
     pub unknown: Vec<String>,
 }
 
-/// Why a session cannot go on.
+/// An edge in the wait-for graph of sessions.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Waits {
-    /// What its owner calls itself.
+    /// The owner name of the waiting session.
     pub who: String,
-    /// The lock that it waits for; none if it waits until the other is over.
+    /// The awaited lock; `None` if it waits for the other session to end.
     pub lock: Option<String>,
-    /// Who holds that, or has to be over first.
+    /// The session that holds the lock or must end first.
     pub whom: String,
 }
 
-/// A node's member in another cell than the first.
+/// A node's replica of a cell other than the first.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Cell {
     /// The cell's name.
     pub name: String,
-    /// As [`Signals::alarms`].
+    /// The cell's alarms, as in [`Signals::alarms`].
     pub alarms: Vec<String>,
-    /// For how long it has known no leader, ms; 0: it knows one.
+    /// The time without a known leader, ms; 0 if it has one.
     pub leaderless_ms: u64,
 }
 
-/// Jobs that the cluster runs, and that wait.
+/// The status of the cluster's jobs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Jobs {
-    /// Nodes that take some.
+    /// Nodes that accept jobs.
     pub nodes: u64,
-    /// Whether somebody places them.
+    /// Whether a scheduler is active.
     pub placed: bool,
-    /// Tasks that wait for a place.
+    /// Pending tasks.
     pub waiting: u64,
-    /// For how long the first of them does, s.
+    /// The wait time of the oldest pending task, s.
     pub waits_s: u64,
-    /// The first jobs that no node could ever run, and what they lack.
+    /// The first few unschedulable jobs, each with the reason.
     pub hopeless: Vec<(String, String)>,
-    /// Tasks that wait in all such jobs.
+    /// Pending tasks in all unschedulable jobs.
     pub hopeless_tasks: u64,
-    /// Services with an instance that ends again and again, and how.
+    /// Services with a crash-looping or unhealthy instance, each with a description.
     pub crashing: Vec<(String, String)>,
-    /// Those among the hopeless and the crashing that are services, and have no instance that is well.
+    /// The unschedulable or crashing services that have no healthy instance.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub down: Vec<String>,
     /// Instances of any service that answer most requests with errors.
@@ -248,51 +251,51 @@ pub struct Jobs {
     pub failing: Vec<Failing>,
 }
 
-/// Requests of one client for one kind of thing.
+/// A request pattern: one client, method and key prefix.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Asks {
-    /// Its address, with the user's name before it if that is known.
+    /// The client's address, prefixed with the user name if known.
     pub client: String,
-    /// What it calls.
+    /// The method.
     pub call: String,
-    /// What the keys begin with; empty: it is about none.
+    /// The key prefix; empty if the method takes no keys.
     pub keys: String,
-    /// Requests a second.
+    /// Requests per second.
     pub rate: f64,
-    /// How many of them are open at a time, in the mean.
+    /// The mean number in flight.
     pub open: f64,
 }
 
-/// A member, as another one hears it.
+/// One member's view of a peer.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Peer {
     /// Its id.
     pub id: String,
-    /// Whether it takes messages.
+    /// Whether the connection is up.
     pub connected: bool,
-    /// Whether its machine said, when it was dialled last, that nobody listens there.
+    /// Whether the last connection attempt was refused.
     pub refused: bool,
-    /// Whether its machine took the connection then, and the process said nothing.
+    /// Whether the last connection was accepted, but the process never responded.
     pub mute: bool,
-    /// Whether a member answered then that is not this one.
+    /// Whether a different member answered the last connection attempt.
     pub another: bool,
-    /// Whether short answers of it arrive, and long ones do not.
+    /// Whether its small responses arrive while large ones are lost.
     pub large_lost: bool,
-    /// Mean round trip on the connection to it, ms; 0: not known.
+    /// The mean round trip to the peer process, ms; 0 if unknown.
     pub round_trip_ms: f64,
-    /// The same between the two machines, whatever the processes do.
+    /// The mean network round trip, excluding process delays, ms.
     pub wire_ms: f64,
-    /// Segments that were sent to it, and the part of them that was lost on the way.
+    /// TCP segments sent to it, and the fraction lost.
     pub sent: u64,
     /// See `sent`.
     pub lost: f64,
     /// Whether it is suspected to have failed.
     pub suspected: bool,
-    /// How long nothing was heard of it, ms.
+    /// The time since it was last heard, ms.
     pub silence_ms: u64,
-    /// Whether it runs without its data, and asks to be let in again.
+    /// Whether it is running without its data and asking to rejoin.
     pub returns: bool,
 }
 
@@ -300,99 +303,99 @@ pub struct Peer {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Change {
-    /// The leader from then on, by id; empty: none was known.
+    /// The new leader's ID; empty if no leader was known.
     pub to: String,
-    /// How long ago, ms.
+    /// The time since the change, ms.
     pub ago_ms: u64,
 }
 
-/// A member and what it answered.
+/// A member and its response to the request for signals.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Node {
     /// Its id.
     pub id: String,
     /// Its name.
     pub name: String,
-    /// Where clients reach it.
+    /// Its client URL.
     pub url: String,
-    /// What it tells, if it answers.
+    /// Its signals, if it responded.
     pub signals: Option<Signals>,
-    /// By how much its clock is ahead of that of the node that asked, ms.
+    /// Its clock's offset from that of the requesting node, ms; positive if ahead.
     #[serde(default)]
     pub ahead_ms: i64,
-    /// Who was told the signals, if the node that asked does not reach it; empty: that itself.
+    /// The node that relayed the signals; empty if the member was reached directly.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub by: String,
-    /// What it said last, if it ended.
+    /// Its exit reason, if it exited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended: Option<End>,
-    /// The id of another member that answered in its place.
+    /// The ID of a different member that answered at its address.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub instead: String,
-    /// For how long its peers' port has been open and its clients' port not yet, ms.
+    /// The time its peer port has been open while its client port is not yet, ms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub starts_ms: Option<u64>,
 }
 
-/// Why a node ended, as it said itself.
+/// A node's self-reported exit.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct End {
-    /// In words.
+    /// The exit reason.
     pub why: String,
-    /// How long ago, ms.
+    /// The time since the exit, ms.
     pub ago_ms: u64,
 }
 
-/// A service that users have registered.
+/// A registered user service.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Service {
     /// Its name.
     pub name: String,
-    /// Its instances.
+    /// The number of instances.
     pub instances: u32,
-    /// Those that are healthy.
+    /// The number of healthy instances.
     pub healthy: u32,
-    /// What the first that fails says.
+    /// The check message of the first failing instance.
     pub why: String,
-    /// Services that it needs, as its instances say.
+    /// The dependencies that its instances declare.
     #[serde(default)]
     pub needs: Vec<String>,
-    /// The releases that run, as far as its instances say.
+    /// The versions that its instances declare.
     #[serde(default)]
     pub releases: Vec<Release>,
-    /// Instances whose checks pass and fail in turn, and how often they failed of late.
+    /// Instances with flapping checks, each with its recent failure count.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub flapping: Vec<(String, u32)>,
-    /// Those among these that are healthy now.
+    /// The number of flapping instances that are currently healthy.
     #[serde(default)]
     pub flapping_healthy: u32,
 }
 
-/// Instances of a service with the same release.
+/// The instances of one version of a service.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Release {
     /// Its version.
     pub version: String,
-    /// Its instances.
+    /// The number of instances.
     pub instances: u32,
-    /// Those that are healthy.
+    /// The number of healthy instances.
     pub healthy: u32,
 }
 
-/// What a node noted at one moment.
+/// A snapshot of the cluster recorded by one node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
-    /// When, ms since 1970.
+    /// Unix time, ms.
     pub at_ms: u64,
-    /// Who noted it, by name.
+    /// The recording node's name.
     pub by: String,
-    /// All members, itself among them, as far as they answered.
+    /// All members, including the recording node, with their responses.
     pub nodes: Vec<Node>,
-    /// The services of users.
+    /// The registered services.
     pub services: Vec<Service>,
-    /// Decisions since the record before: when, ms since 1970, and in words.
+    /// Decisions since the previous record: Unix time in ms, and a description.
     pub events: Vec<(u64, String)>,
-    /// Why the process ended; empty: it went on.
+    /// The process's exit reason; empty if it kept running.
     pub end: String,
 }

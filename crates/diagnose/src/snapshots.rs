@@ -1,4 +1,4 @@
-//! Snapshot transfers that are under way.
+//! Reports snapshot transfers in progress.
 
 use crate::judge::{Warning, told};
 use crate::signals::Node;

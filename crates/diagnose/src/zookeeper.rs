@@ -1,13 +1,13 @@
-//! What goes wrong for ZooKeeper's clients.
+//! Detects problems of ZooKeeper clients.
 
 use crate::judge::{Certainty, Incident, Warning, told};
 use crate::signals::Node;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Who loses so many sessions within a minute of one another goes on losing them.
+/// The number of session expirations, at most a minute apart, that counts as a recurring problem.
 const EXPIRED: u64 = 3;
 
-/// Sessions that were over when their clients came back, at whichever node, by client.
+/// Counts reconnections to expired sessions by client, over all nodes.
 fn expired(nodes: &[Node]) -> BTreeMap<&str, u64> {
     let mut all = BTreeMap::new();
     for (client, count) in told(nodes).flat_map(|(_, signals)| &signals.zookeeper.expired) {
