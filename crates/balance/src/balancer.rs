@@ -1,4 +1,4 @@
-//! One service: its endpoints, who gets the next request, and who gets none.
+//! The load balancer of one service: endpoint selection and outlier ejection.
 
 use crate::RetryBudget;
 use crate::endpoint::{EndpointId, Member, Outcome, Standing, State, Word};
@@ -9,26 +9,26 @@ use crate::rotation::{self, Turn};
 use std::cmp::Ordering;
 use synod_base::{Rng, Tick};
 
-/// Up to so many endpoints `least` looks at all of them, beyond at two by chance.
+/// `least` compares all endpoints up to this count, and two random ones beyond it.
 const LEAST_ALL: usize = 8;
-/// So many open requests an endpoint may have whatever its share is: with few in all, a key would change
-/// its endpoint as soon as two come at once.
+/// In-flight requests that `hash` always allows per endpoint. Otherwise, at low load, two
+/// concurrent requests would move a key to another endpoint.
 const HASHED_FREE: u32 = 16;
-/// `peak_ewma` looks at so many at most, beginning anywhere.
+/// Maximum endpoints that `peak_ewma` compares, from a random offset.
 const PEAK_ALL: usize = 64;
-/// At most one of so many endpoints is ejected (rounded up).
+/// At most 1/`EJECT_ONE_OF` of the endpoints are ejected, rounded up.
 const EJECT_ONE_OF: usize = 3;
-/// Events that nobody has taken; later ones are dropped.
+/// Maximum buffered events; later ones are dropped.
 const EVENTS_MAX: usize = 1_024;
 
-/// How a service's requests are balanced.
+/// A service's load balancing options.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Options {
-    /// Who gets a request.
+    /// The selection policy.
     pub policy: Policy,
-    /// Requests open at once; more are refused.
+    /// Maximum in-flight requests; more are refused.
     pub open_max: u32,
-    /// How long a new endpoint gets less than its share, ms; 0: it gets it at once.
+    /// The time over which a new endpoint ramps up to its full weight, ms; 0 disables slow start.
     pub slow_start_ms: u64,
 }
 
@@ -38,54 +38,54 @@ impl Default for Options {
     }
 }
 
-/// What a pick depends on besides the endpoints.
+/// The per-request input of a pick.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Request<'a> {
-    /// What `hash` goes by.
+    /// The hash key for the `hash` policy.
     pub key: u64,
-    /// Where it was sent already.
+    /// The endpoints already tried.
     pub tried: &'a [EndpointId],
 }
 
-/// Why a request goes nowhere.
+/// The reason a request gets no endpoint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {
-    /// So many requests are open, which is the limit.
+    /// The in-flight limit, given here, has been reached.
     Full(u32),
-    /// None of so many instances gets requests.
+    /// None of this many instances is available.
     NoneUp(usize),
-    /// It was sent to all that get any.
+    /// All available endpoints have been tried.
     AllTried,
 }
 
-/// An endpoint, for people and metrics.
+/// An endpoint's status, for display and metrics.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
-    /// Names it.
+    /// The endpoint's ID.
     pub id: EndpointId,
-    /// What the registry says.
+    /// Its registry entry.
     pub member: Member,
-    /// Whether it gets requests.
+    /// Its availability.
     pub standing: Standing,
-    /// Its open requests.
+    /// Its in-flight requests.
     pub in_flight: u32,
 }
 
-/// Balances one service.
+/// The load balancer of one service.
 #[derive(Debug)]
 pub struct Balancer {
     options: Options,
-    /// Only one instance is active, and nobody else may get a request.
+    /// Active/passive mode: only the active instance may receive requests.
     exclusive: bool,
     rng: Rng,
-    /// In the order of their names.
+    /// Sorted by name.
     endpoints: Vec<State>,
-    /// Numbers of those that get requests.
+    /// Indexes of the endpoints that receive requests.
     offered: Vec<usize>,
     panic: bool,
-    /// `offered` is right until then.
+    /// The time until which `offered` is valid.
     until: Tick,
-    /// For `hash`: slots, and the endpoint of each number in them.
+    /// The Maglev table for `hash`: an endpoint index per slot.
     table: Vec<u32>,
     next_id: u64,
     picks: u64,
@@ -95,7 +95,7 @@ pub struct Balancer {
 }
 
 impl Balancer {
-    /// A service of which no instance is known yet.
+    /// Creates a balancer without endpoints.
     pub fn new(options: Options, seed: u64) -> Balancer {
         Balancer {
             options,
@@ -114,10 +114,11 @@ impl Balancer {
         }
     }
 
-    /// What the registry has now. `exclusive`: the service is active/passive.
+    /// Replaces the endpoints with the registry's current members. `exclusive` marks an
+    /// active/passive service.
     pub fn set(&mut self, mut members: Vec<Member>, exclusive: bool, now: Tick) {
         members.sort_by(|a, b| (&a.name, &a.address).cmp(&(&b.name, &b.address)));
-        // The instances of the first table have been there: they need not warm up.
+        // The initial instances were already running, so they skip slow start.
         let warm_from = Some(now).filter(|_| !self.endpoints.is_empty());
         let mut before = std::mem::take(&mut self.endpoints);
         for member in members {
@@ -139,7 +140,8 @@ impl Balancer {
             };
             self.endpoints.push(state);
         }
-        // Of a service that has gone, nobody is active.
+        // A service without instances keeps its mode, so its former active instance counts as
+        // deposed.
         self.exclusive = exclusive || (self.exclusive && self.endpoints.is_empty());
         if self.options.policy == Policy::Hash {
             let walk = |e: &State| Walk::of(&e.member.name, e.member.weight);
@@ -148,7 +150,7 @@ impl Balancer {
         self.refresh(now);
     }
 
-    /// Finds out anew who gets requests.
+    /// Recomputes which endpoints receive requests.
     fn refresh(&mut self, now: Tick) {
         for at in 0..self.endpoints.len() {
             if self.endpoints[at].may_return(now) {
@@ -178,7 +180,7 @@ impl Balancer {
         self.until = returns.unwrap_or(Tick(u64::MAX));
     }
 
-    /// A request comes. It counts as open until [`Balancer::leave`].
+    /// Admits a request, which counts as in flight until [`Balancer::leave`].
     pub fn enter(&mut self, now: Tick) -> Result<(), Refusal> {
         if self.open >= self.options.open_max {
             return Err(Refusal::Full(self.options.open_max));
@@ -188,17 +190,18 @@ impl Balancer {
         Ok(())
     }
 
-    /// It has ended, for the client.
+    /// Marks a client's request as finished.
     pub fn leave(&mut self) {
         self.open = self.open.saturating_sub(1);
     }
 
-    /// Whether a request may be sent again that may have been worked on already.
+    /// Charges the retry budget for a request that may already have been processed. Returns whether
+    /// the retry is allowed.
     pub fn retry(&mut self, now: Tick) -> bool {
         self.budget.retry(now, self.open)
     }
 
-    /// The endpoint for a request, which counts as open there until [`Balancer::release`].
+    /// Picks an endpoint. The request counts as in flight there until [`Balancer::release`].
     pub fn pick(&mut self, now: Tick, request: Request<'_>) -> Result<EndpointId, Refusal> {
         if now >= self.until {
             self.refresh(now);
@@ -212,7 +215,7 @@ impl Balancer {
         } else {
             let fresh = |n: &usize| !request.tried.contains(&self.endpoints[*n].id);
             let left: Vec<usize> = all.iter().copied().filter(fresh).collect();
-            // What failed once is not sent to a suspect if there are others.
+            // Avoid suspected endpoints for a retry if there are others.
             let free = |n: &usize| self.endpoints[*n].is_free();
             let best: Vec<usize> = left.iter().copied().filter(free).collect();
             self.choose(if best.is_empty() { &left } else { &best }, now, request)
@@ -257,7 +260,7 @@ impl Balancer {
 
     fn in_turn(&mut self, among: &[usize], now: Tick) -> Option<usize> {
         let slow_start_ms = self.options.slow_start_ms;
-        // Both are in the order of the endpoints.
+        // `among` is sorted by endpoint index.
         let mut wanted = among.iter().copied().peekable();
         let chosen = self.endpoints.iter_mut().enumerate();
         let chosen = chosen.filter(|(n, _)| wanted.next_if_eq(n).is_some()).map(|(_, e)| Turn {
@@ -278,8 +281,8 @@ impl Balancer {
         } else {
             among
         };
-        // By open requests alone, not by those and the new one: so all are alike when nothing is
-        // open, and light ones get their turn, too.
+        // Do not count the new request: idle endpoints then tie, so low-weight ones get their turn
+        // too.
         let (mut alike, mut count) = ([0; LEAST_ALL], 0);
         for number in among.iter().copied() {
             let load = |of: usize, by: usize| {
@@ -311,7 +314,7 @@ impl Balancer {
         costs.min_by(|a, b| a.1.total_cmp(&b.1).then(a.2.cmp(&b.2))).map(|(number, _, _)| number)
     }
 
-    /// The key's own endpoint, or the next in the table that has room.
+    /// Returns the key's endpoint, or the next one in the table with spare capacity.
     fn by_key(&self, offered: usize, request: Request<'_>) -> Option<usize> {
         let open = self.endpoints.iter().map(|e| e.in_flight).sum();
         let capacity = maglev::capacity(open, offered).max(HASHED_FREE);
@@ -323,7 +326,7 @@ impl Balancer {
         })
     }
 
-    /// An endpoint answered a request, or failed to.
+    /// Records a request's outcome, and ejects the endpoint after repeated failures.
     pub fn judge(&mut self, id: EndpointId, now: Tick, outcome: Outcome) {
         let Some(at) = self.endpoints.iter().position(|e| e.id == id) else { return };
         if !self.endpoints[at].judge(now, outcome) || self.exclusive {
@@ -341,7 +344,7 @@ impl Balancer {
         self.refresh(now);
     }
 
-    /// A request that was sent to an endpoint is open there no longer.
+    /// Marks a request to an endpoint as finished.
     pub fn release(&mut self, id: EndpointId) {
         if let Some(e) = self.endpoints.iter_mut().find(|e| e.id == id) {
             e.in_flight = e.in_flight.saturating_sub(1);
@@ -354,33 +357,33 @@ impl Balancer {
         }
     }
 
-    /// What was decided since this was last asked.
+    /// Takes the buffered events.
     pub fn events(&mut self) -> Vec<Event> {
         std::mem::take(&mut self.events)
     }
 
-    /// Whether an endpoint was the active one of an exclusive service and is not any more: what
-    /// it still does is for nobody.
+    /// Returns whether an endpoint of an exclusive service is no longer the active one, so its
+    /// pending responses are obsolete.
     pub fn has_lost_office(&self, id: EndpointId) -> bool {
         self.exclusive && !self.endpoints.iter().any(|e| e.id == id && e.offered)
     }
 
-    /// Whether the registry would have an endpoint get no requests, or does not know it any more.
+    /// Returns whether the registry marks an endpoint as out or has removed it.
     pub fn is_out(&self, id: EndpointId) -> bool {
         self.endpoints.iter().find(|e| e.id == id).is_none_or(|e| e.member.word == Word::Out)
     }
 
-    /// Requests that are open.
+    /// Returns the number of in-flight requests.
     pub fn open(&self) -> u32 {
         self.open
     }
 
-    /// Whether suspicions are ignored.
+    /// Returns whether the balancer is in panic mode, which ignores silence and ejections.
     pub fn panics(&self) -> bool {
         self.panic
     }
 
-    /// All endpoints.
+    /// Returns the status of all endpoints.
     pub fn endpoints(&self, now: Tick) -> impl Iterator<Item = Endpoint> {
         let slow_start_ms = self.options.slow_start_ms;
         self.endpoints.iter().map(move |e| Endpoint {

@@ -1,28 +1,29 @@
-//! How many requests may be sent a second time.
+//! The retry budget.
 
 use synod_base::Tick;
 
-/// Of the requests open now, or of those of the last [`WINDOW_S`], whichever are more, %.
+/// Allowed retries, as a percentage of the in-flight requests or of those in the last [`WINDOW_S`],
+/// whichever is larger.
 const PERCENT: u64 = 20;
-/// So many are always allowed.
+/// Retries that are always allowed per window.
 const LEAST: u64 = 3;
-/// A killed instance breaks all that it had open at one moment: half of what is open, if there
-/// were two. So what went well before counts, too.
+/// A killed instance fails all its requests at once: half of those in flight, if there were two
+/// instances. Recent requests therefore count toward the budget too.
 const WINDOW_S: usize = 10;
 
-/// Bounds retries: if everything fails, they must not multiply the load.
+/// Limits retries so that they cannot multiply the load during an outage.
 #[derive(Clone, Debug, Default)]
 pub struct RetryBudget {
-    /// Requests and retries by the second; a second's place is its number modulo the window.
+    /// A ring buffer of request and retry counts per second.
     seconds: [(u64, u64); WINDOW_S],
-    /// The last second that has its place.
+    /// The latest second in the buffer.
     last: u64,
 }
 
 impl RetryBudget {
     fn turn(&mut self, now: Tick) -> &mut (u64, u64) {
         let second = now.0 / 1_000;
-        // Places of seconds that nothing happened in are emptied, each once.
+        // Clear the buckets of the seconds that have passed, each at most once.
         let from = (self.last + 1).max(second.saturating_sub(WINDOW_S as u64 - 1));
         for passed in from..=second {
             self.seconds[passed as usize % WINDOW_S] = (0, 0);
@@ -31,12 +32,13 @@ impl RetryBudget {
         &mut self.seconds[self.last as usize % WINDOW_S]
     }
 
-    /// A request came.
+    /// Records a request.
     pub fn request(&mut self, now: Tick) {
         self.turn(now).0 += 1;
     }
 
-    /// Whether one more may be retried, while so many are open; if so, it counts.
+    /// Takes one retry from the budget, given `open` in-flight requests. Returns whether it is
+    /// allowed.
     pub fn retry(&mut self, now: Tick, open: u32) -> bool {
         self.turn(now);
         let (requests, retries) =

@@ -1,94 +1,95 @@
-//! One instance as the balancer sees it: the registry's word, and what it found itself.
+//! The balancer's view of one instance: registry status plus passive health checks.
 
 use crate::ewma::Ewma;
 use synod_base::Tick;
 
-/// Failures in a row after which an endpoint is suspected.
+/// Consecutive failures that eject an endpoint.
 pub(crate) const EJECT_AFTER: u32 = 5;
-/// How long the first ejection lasts; the second twice as long, and so on, ms.
+/// The base ejection time, ms. The n-th ejection lasts n times as long.
 const EJECT_MS: u64 = 30_000;
-/// No ejection lasts longer; and after so long without one, the next is a first again, ms.
+/// The maximum ejection time, ms. This long without an ejection resets the count.
 const EJECT_MS_MAX: u64 = 300_000;
-/// What a new endpoint gets at least of its weight while it warms up, thousandths.
+/// The minimum weight during slow start, in thousandths of the full weight.
 const WARM_LEAST: u64 = 100;
-/// A whole weight of 1.
+/// A weight of 1, in thousandths.
 const WHOLE: u64 = 1_000;
 
-/// Names an endpoint for as long as the service has it.
+/// An endpoint's ID, stable while it belongs to the service.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct EndpointId(pub u64);
 
-/// What the registry says of an instance.
+/// An instance's status in the registry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Word {
-    /// Clients are to be sent there.
+    /// It should receive requests.
     Active,
-    /// It would be active, but its agent has not been heard of.
+    /// It would be active, but its agent has stopped sending heartbeats.
     Silent,
     /// It is passive, or its checks fail.
     Out,
 }
 
-/// An instance as the registry has it.
+/// An instance's registry entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member {
-    /// What it is called.
+    /// The instance name.
     pub name: String,
-    /// Where it is; with another address it is another endpoint.
+    /// The address. A new address makes it a new endpoint.
     pub address: String,
-    /// Its share beside the others'; 0: it gets nothing new.
+    /// The relative weight; 0 means no new requests.
     pub weight: u32,
-    /// What the registry says of it.
+    /// The registry status.
     pub word: Word,
 }
 
-/// How a request ended, as far as it tells something of the endpoint.
+/// A request's outcome, as far as it reflects on the endpoint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// It answered, and the first byte took so long, µs.
+    /// The endpoint responded, with this time to first byte, µs.
     Answered(u64),
-    /// It was not reached, broke off, or said itself that it cannot serve; after so long, µs.
+    /// The endpoint was unreachable, dropped the connection or declared itself unavailable, after
+    /// this time, µs.
     Failed(u64),
 }
 
-/// Whether an endpoint gets requests, and why not.
+/// An endpoint's availability.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Standing {
-    /// It does.
+    /// It receives requests.
     Up,
-    /// It does, but less than its share: it is new, and for so many more ms.
+    /// It is in slow start for this many more ms.
     Warming(u64),
     /// It is passive, or its checks fail.
     Out,
     /// Its agent is silent.
     Silent,
-    /// Too much failed there; for so many more ms.
+    /// It is ejected after repeated failures, for this many more ms.
     Ejected(u64),
     /// Its weight is 0.
     Drained,
 }
 
-/// What is known of an endpoint.
+/// The balancer's state for one endpoint.
 #[derive(Clone, Debug)]
 pub(crate) struct State {
     pub id: EndpointId,
     pub member: Member,
-    /// Requests that it has not answered to their end.
+    /// Requests whose response is not complete.
     pub in_flight: u32,
-    /// The number of the last pick that took it; 0: none.
+    /// The sequence number of the last pick that chose it; 0 if none did.
     pub picked: u64,
-    /// Its place in the rotation.
+    /// Its round-robin credit.
     pub owed: i64,
     pub ewma: Ewma,
-    /// It is among those that requests are sent to.
+    /// Whether it currently receives requests.
     pub offered: bool,
-    /// Failures since the last answer.
+    /// Consecutive failures.
     failures: u32,
-    /// How often it was ejected of late, and when that ends or ended.
+    /// The number of recent ejections, and the end of the latest.
     ejections: u64,
     ejected_until: Tick,
     ejected: bool,
-    /// Since when it gets requests, if it has to warm up.
+    /// The start of slow start, if that applies.
     warm_from: Option<Tick>,
 }
 
@@ -110,8 +111,8 @@ impl State {
         }
     }
 
-    /// The registry's word has changed. Whether that ends an ejection: checks that failed and
-    /// pass again are news of what was suspected.
+    /// Applies a registry update. Returns whether that ends an ejection, which happens when failed
+    /// checks pass again.
     pub fn hear(&mut self, member: Member, warm_from: Option<Tick>) -> bool {
         let recovered = self.member.word == Word::Out && member.word == Word::Active;
         self.member = member;
@@ -122,12 +123,12 @@ impl State {
         recovered && std::mem::take(&mut self.ejected)
     }
 
-    /// It could serve, if suspicions are ignored.
+    /// Returns whether it could serve in panic mode.
     pub fn could(&self) -> bool {
         self.member.weight > 0 && self.member.word != Word::Out
     }
 
-    /// It serves, and nothing speaks against it.
+    /// Returns whether it is active and not suspected.
     pub fn is_free(&self) -> bool {
         self.could() && self.member.word == Word::Active && !self.ejected
     }
@@ -136,12 +137,12 @@ impl State {
         self.ejected
     }
 
-    /// When its ejection ends.
+    /// Returns the end of its ejection.
     pub fn returns_at(&self) -> Option<Tick> {
         self.ejected.then_some(self.ejected_until)
     }
 
-    /// Ends an ejection whose time is over. One more failure ejects it again.
+    /// Ends an expired ejection. One more failure ejects the endpoint again.
     pub fn may_return(&mut self, now: Tick) -> bool {
         let over = self.ejected && now >= self.ejected_until;
         if over {
@@ -151,7 +152,7 @@ impl State {
         over
     }
 
-    /// A request ended. Whether the endpoint is to be ejected, if that is possible.
+    /// Records an outcome. Returns whether the endpoint should be ejected.
     pub fn judge(&mut self, now: Tick, outcome: Outcome) -> bool {
         match outcome {
             Outcome::Answered(us) => {
@@ -166,7 +167,7 @@ impl State {
         self.failures >= EJECT_AFTER && !self.ejected
     }
 
-    /// Failures in a row, and for how many ms it is ejected because of them.
+    /// Ejects the endpoint. Returns the consecutive failures and the ejection time in ms.
     pub fn eject(&mut self, now: Tick) -> (u32, u64) {
         if now.since(self.ejected_until) > EJECT_MS_MAX {
             self.ejections = 0;
@@ -177,7 +178,7 @@ impl State {
         (self.failures, ms)
     }
 
-    /// Its share now, in thousandths of a weight of 1.
+    /// Returns the effective weight under slow start, in thousandths.
     pub fn weight(&self, now: Tick, slow_start_ms: u64) -> u64 {
         let part = match self.warm_from {
             Some(from) if now.since(from) < slow_start_ms => {

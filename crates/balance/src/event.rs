@@ -1,39 +1,39 @@
-//! What a balancer has decided, with its reason.
+//! Log events that record a balancer's decisions and their reasons.
 
 use std::fmt;
 
 /// A decision that changes where requests go.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
-    /// An endpoint gets no requests for a while.
+    /// An endpoint was temporarily ejected.
     Ejected {
         /// Its name.
         instance: String,
-        /// How many requests failed there in a row.
+        /// The number of consecutive failures.
         failures: u32,
-        /// For how long, s.
+        /// The ejection time, s.
         seconds: u64,
     },
-    /// An endpoint that was ejected gets requests again.
+    /// An ejected endpoint receives requests again.
     Returned {
         /// Its name.
         instance: String,
-        /// Whether that is so because the registry has seen it fail and recover since.
+        /// Whether it returned early because its registry checks failed and then recovered.
         recovered: bool,
     },
-    /// Too few endpoints are free of suspicion: suspicions are ignored.
+    /// Panic mode began: too few endpoints are healthy, so silence and ejections are ignored.
     Panic {
-        /// Endpoints without suspicion.
+        /// Endpoints that are neither silent nor ejected.
         usable: usize,
-        /// All that could serve.
+        /// All endpoints that could serve.
         all: usize,
     },
-    /// Suspicions count again.
+    /// Panic mode ended.
     Calm,
 }
 
 impl Event {
-    /// Its kind, for logs and metrics.
+    /// Returns the event's kind, for logs and metrics.
     pub fn kind(&self) -> &'static str {
         match self {
             Event::Ejected { .. } => "ejected",
@@ -43,7 +43,7 @@ impl Event {
         }
     }
 
-    /// The endpoint that it is about.
+    /// Returns the affected instance's name, or an empty string.
     pub fn instance(&self) -> &str {
         match self {
             Event::Ejected { instance, .. } | Event::Returned { instance, .. } => instance,

@@ -1,44 +1,44 @@
-//! What an answer of an endpoint is expected to take: an average that forgets, which a slow
-//! answer raises at once and quick ones lower slowly.
+//! Peak EWMA latency estimate: a moving average that jumps up on a slow response and decays
+//! gradually with fast ones.
 
 use synod_base::Tick;
 
-/// After so long without an answer, an old estimate counts a third (1/e), ms.
+/// The time in which an estimate decays to 1/e, ms.
 const DECAY_MS: f64 = 10_000.0;
 
-/// An endpoint that has not answered yet and has open requests costs more than any that has.
+/// The cost per in-flight request of an endpoint without samples, higher than any real latency.
 const UNKNOWN_US: f64 = 1e9;
 
-/// The expected time of one endpoint.
+/// One endpoint's latency estimate.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Ewma {
-    /// The estimate when the last answer came, µs; 0: there was none.
+    /// The estimate at the last sample, µs; 0 if there was none.
     estimate: f64,
     at: Tick,
 }
 
 impl Ewma {
-    /// What is left of the estimate. It fades while an endpoint is idle, too: otherwise one
-    /// slow answer would keep all requests away, and nobody would learn that it is quick again.
+    /// Returns the decayed estimate. It decays while idle too; otherwise one slow response would
+    /// keep all requests away, and a recovery would go unnoticed.
     fn faded(&self, now: Tick) -> f64 {
         self.estimate * weight(now.since(self.at))
     }
 
-    /// An answer took so long.
+    /// Records a response's latency.
     pub fn answered(&mut self, now: Tick, us: u64) {
         let (us, w) = (us as f64, weight(now.since(self.at)));
         self.estimate = if us > self.estimate { us } else { self.estimate * w + us * (1.0 - w) };
         self.at = now;
     }
 
-    /// No answer came, after so long: that is no sign of speed.
+    /// Records a failure. It can only raise the estimate, since failing fast is no sign of speed.
     pub fn failed(&mut self, now: Tick, us: u64) {
         if us as f64 > self.faded(now) {
             (self.estimate, self.at) = (us as f64, now);
         }
     }
 
-    /// What one more request costs beside those that are open.
+    /// Returns the cost of one more request on top of those in flight.
     pub fn cost(&self, now: Tick, in_flight: u32) -> f64 {
         match (self.estimate, in_flight) {
             (0.0, 0) => 0.0,

@@ -1,17 +1,16 @@
-//! Which instance of a service gets a request, and why.
+//! Load balancing: chooses the service instance for each request, and records why.
 //!
-//! **Why a crate**: the proxy asks it for every request, and tests play it without a socket.
+//! **Why a crate**: the proxy calls it for every request, and tests drive it without sockets.
 //!
 //! **Invariants**
-//! - Of an exclusive service (active/passive) only the active instance is ever picked,
-//!   whatever fails.
-//! - An endpoint that the registry says fails is never picked. Silence and ejection are
-//!   suspicions: when they concern more than half of the endpoints, they are ignored.
-//! - The last endpoint that serves is never ejected.
+//! - For an exclusive (active/passive) service, only the active instance is ever picked, whatever
+//!   fails.
+//! - An endpoint that the registry marks as failing is never picked. Silence and ejection are only
+//!   suspicions, and are ignored when they affect more than half of the endpoints (panic mode).
+//! - The last serving endpoint is never ejected.
 //! - A request is never sent to the same endpoint twice.
 //!
-//! **Must not know**: sockets, clocks, the registry. Time comes in as a tick, randomness as
-//! a seed.
+//! **Must not know**: sockets, clocks, the registry. Time comes in as a tick, randomness as a seed.
 
 mod balancer;
 mod budget;

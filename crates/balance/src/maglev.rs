@@ -1,12 +1,12 @@
-//! Maglev's lookup table (NSDI'16, section 3.4): a key finds the same endpoint as long as it
-//! is there, each endpoint gets its share, and few keys move when one comes or goes.
+//! Maglev consistent hashing (NSDI'16, section 3.4). A key maps to the same endpoint while that
+//! exists, each endpoint gets its share, and few keys move when endpoints change.
 
 use synod_base::hash64;
 
-/// Slots of a table: a prime, so that every endpoint's walk visits each slot once.
+/// The table size. A prime, so that every endpoint's permutation visits each slot once.
 pub(crate) const SLOTS: usize = 65_537;
 
-/// Where an endpoint begins to take slots, and how far it goes from one to the next.
+/// An endpoint's permutation of the slots: offset and stride.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Walk {
     offset: usize,
@@ -21,7 +21,7 @@ impl Walk {
     }
 }
 
-/// For each slot the number of the endpoint that it belongs to; empty without endpoints.
+/// Builds the table of endpoint indexes. It is empty if no endpoint has a weight.
 pub(crate) fn table(walks: &[Walk], slots: usize) -> Vec<u32> {
     const FREE: u32 = u32::MAX;
     let heaviest = walks.iter().map(|w| w.weight).max().unwrap_or(0);
@@ -33,7 +33,8 @@ pub(crate) fn table(walks: &[Walk], slots: usize) -> Vec<u32> {
     let mut credit = vec![0u64; walks.len()];
     loop {
         for (number, walk) in walks.iter().enumerate() {
-            // The heaviest takes a slot in every round, one of half its weight in every second.
+            // The heaviest endpoint takes a slot every round; one with half its weight, every other
+            // round.
             credit[number] += u64::from(walk.weight);
             if credit[number] < u64::from(heaviest) {
                 continue;
@@ -51,8 +52,8 @@ pub(crate) fn table(walks: &[Walk], slots: usize) -> Vec<u32> {
     }
 }
 
-/// How many open requests an endpoint may have, so that one popular key does not overload it
-/// (Mirrokni, Thorup and Zadimoghaddam 2016): a quarter more than its share.
+/// Returns the bounded-load cap on an endpoint's in-flight requests, 1.25 times the mean, so that a
+/// hot key cannot overload it (Mirrokni, Thorup and Zadimoghaddam 2016).
 pub(crate) fn capacity(in_flight: u32, endpoints: usize) -> u32 {
     let endpoints = u64::try_from(endpoints).unwrap_or(u64::MAX).max(1);
     let quarters = (u64::from(in_flight) + 1) * 5;

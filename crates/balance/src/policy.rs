@@ -1,30 +1,30 @@
-//! The policies by their names.
+//! Load balancing policies and their names.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// How one of several endpoints is chosen.
+/// A policy for choosing among endpoints.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Policy {
-    /// By chance, in proportion to the weights.
+    /// Weighted random.
     Random,
-    /// In turn, in proportion to the weights.
+    /// Weighted round robin.
     RoundRobin,
-    /// The one with the fewest open requests for its weight; in turn if several have.
+    /// Fewest in-flight requests per weight, with round robin for ties.
     #[default]
     Least,
-    /// The one that is expected to answer first, by its latest answers and open requests.
+    /// Lowest expected latency, from recent responses and in-flight requests.
     PeakEwma,
-    /// The same one for the same key, as long as it is there and has room.
+    /// Consistent hashing with bounded load.
     Hash,
 }
 
 impl Policy {
-    /// All of them.
+    /// All policies.
     pub const ALL: [Policy; 5] =
         [Policy::Random, Policy::RoundRobin, Policy::Least, Policy::PeakEwma, Policy::Hash];
 
-    /// Its name in settings.
+    /// Returns the name used in settings.
     pub fn name(self) -> &'static str {
         match self {
             Policy::Random => "random",

@@ -1,20 +1,20 @@
-//! Smooth weighted round robin, as nginx has it: in every round each endpoint is chosen as
-//! often as its weight says, and a heavy one not several times in a row if others are due.
+//! Smooth weighted round robin, as in nginx. Each round picks every endpoint in proportion to its
+//! weight, interleaving heavy endpoints with the others.
 
-/// One endpoint's place in the rotation.
+/// One endpoint's round-robin state.
 pub(crate) struct Turn<'a> {
     pub weight: i64,
-    /// What it is owed. All of a rotation sum up to 0.
+    /// Its credit. The credits of a rotation sum to 0.
     pub owed: &'a mut i64,
 }
 
-/// The number of the one whose turn it is.
+/// Advances the rotation and returns the chosen index.
 pub(crate) fn next<'a>(turns: impl Iterator<Item = Turn<'a>>) -> Option<usize> {
     let (mut sum, mut best): (i64, Option<(usize, &mut i64)>) = (0, None);
     for (number, turn) in turns.enumerate() {
         sum += turn.weight;
         *turn.owed += turn.weight;
-        // The first of several that are owed the same.
+        // Ties go to the first.
         if best.as_ref().is_none_or(|(_, most)| *turn.owed > **most) {
             best = Some((number, turn.owed));
         }
