@@ -1,7 +1,7 @@
-//! A command line as the contract cuts it: no shell reads it.
+//! Splits a command line into arguments as Hadoop Streaming does, without a shell.
 
-/// Cuts at blanks. What stands between two `'` or two `"` is one word, also with blanks in it; a
-/// quote in the middle of a word cuts, too. Empty words are left out.
+/// Splits at spaces. Text in single or double quotes is one argument, and a quote inside a word
+/// also splits it. Empty arguments are dropped.
 pub fn words(line: &str) -> Vec<String> {
     let mut words = vec![String::new()];
     let mut open = None;

@@ -1,15 +1,15 @@
-//! What a program finds in its environment, by the names that scripts for Hadoop look for.
+//! A task's environment variables, under the names that Hadoop scripts expect.
 
 use crate::{Attempt, Kind, Piece, Plan};
 use memchr::memmem;
 use std::collections::BTreeMap;
 
-/// How the names begin, in an environment and as Hadoop's settings, by which a mapper learns which part
-/// of which file it reads; and what follows.
+/// Prefixes (variable and Hadoop property forms) and suffixes of the names that tell a mapper its
+/// input file and range.
 const OF_FILE: [&str; 2] = ["map_input_", "map.input."];
 const OF_FILE_ENDS: [&str; 3] = ["file", "start", "length"];
 
-/// Whether a program, or a command, asks which file it reads.
+/// Returns whether a script or command refers to the input file variables.
 pub fn asks_for_file(text: &[u8]) -> bool {
     OF_FILE.iter().any(|begin| {
         let mut found = memmem::find_iter(text, begin);
@@ -20,8 +20,8 @@ pub fn asks_for_file(text: &[u8]) -> bool {
     })
 }
 
-/// The variables of an attempt, but for `PATH` and those that name folders of the node. `piece`: what its
-/// program reads, if that is of one file.
+/// Builds an attempt's environment, except for `PATH` and node-local directories. `piece` is the
+/// program's input, if that comes from a single file.
 pub fn environment(
     plan: &Plan,
     attempt: &Attempt,
@@ -34,7 +34,7 @@ pub fn environment(
     let id = plan.id.strip_prefix("job_").unwrap_or(&plan.id);
     let of_task = format!("{id}_{letter}_{number:06}");
     let mut all = plan.locale.clone();
-    // Each by its name, and by the one that older scripts know.
+    // Set each value under its current and its legacy name.
     let mut set = |names: [&str; 2], value: String| {
         for name in names {
             all.insert(name.to_owned(), value.clone());

@@ -1,56 +1,56 @@
-//! Why attempts fail.
+//! Failures of task attempts.
 
 use crate::TaskId;
 use serde::{Deserialize, Serialize};
 
-/// A line at which a program has failed.
+/// The input line on which a program failed.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Record {
-    /// The beginning of it.
+    /// The start of the line.
     pub text: String,
-    /// Its number in what the program was given, from 1.
+    /// The 1-based line number in the program's input.
     pub line: u64,
 }
 
-/// A program that has failed.
+/// The details of a program's failure.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Broken {
-    /// mapper, combiner or reducer.
+    /// `mapper`, `combiner` or `reducer`.
     pub role: String,
-    /// What was run.
+    /// The command line.
     pub command: Vec<String>,
-    /// How it ended, such as `exit code 3`.
+    /// The exit status, such as `exit code 3`.
     pub end: String,
-    /// The last lines of its standard error.
+    /// The last lines of its stderr.
     pub stderr: Vec<String>,
-    /// How much it had read, bytes.
+    /// The bytes of input it was given.
     pub fed: u64,
-    /// The line at which it failed, if that is known.
+    /// The line on which it failed, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub record: Option<Record>,
 }
 
-/// Why an attempt has failed.
+/// The cause of a failed attempt.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 #[serde(tag = "why", rename_all = "snake_case")]
 pub enum Cause {
-    /// A program of the job did.
+    /// One of the job's programs failed.
     Program(Box<Broken>),
-    /// What a map had written for it is gone or damaged.
+    /// A map's output is missing or corrupt.
     Lost {
         /// The map's number.
         map: u32,
-        /// What is wrong.
+        /// The error message.
         error: String,
     },
-    /// Something that another attempt would meet, too.
+    /// A permanent error, which a retry would hit too.
     Final {
-        /// What is wrong.
+        /// The error message.
         error: String,
     },
-    /// Anything else, such as a disk that is full, or a node that was lost.
+    /// A retryable error, such as a full disk or a lost node.
     Other {
-        /// What is wrong.
+        /// The error message.
         error: String,
     },
 }
@@ -62,12 +62,12 @@ pub struct Failure {
     pub task: TaskId,
     /// The attempt's number.
     pub attempt: u32,
-    /// Why.
+    /// The cause.
     pub cause: Cause,
 }
 
 impl Failure {
-    /// The line of the task's input at which its program has failed, if that is known.
+    /// Returns the number of the input line on which the mapper or reducer failed, if known.
     pub fn bad_line(&self) -> Option<u64> {
         match &self.cause {
             Cause::Program(broken) if broken.role != "combiner" => {
@@ -77,8 +77,8 @@ impl Failure {
         }
     }
 
-    /// Whether the next attempt would fail as well: this one and the one before have failed in the
-    /// same way at the same line.
+    /// Returns whether both attempts failed the same way on the same line, so a retry would fail
+    /// too.
     pub(crate) fn repeats(&self, before: &Failure) -> bool {
         match (&self.cause, &before.cause) {
             (Cause::Program(now), Cause::Program(before)) => {

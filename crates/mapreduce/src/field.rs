@@ -1,22 +1,23 @@
-//! Fields of keys in the words of `sort`: `-k1,1 -k2.3,2nr`.
+//! Key field specs in the syntax of `sort`: `-k1,1 -k2.3,2nr`.
 
 use memchr::memchr;
 use serde::{Deserialize, Serialize};
 
-/// A part of a key that decides.
+/// A range of a key, used for sorting or partitioning.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Field {
-    /// The first field and character, from 1.
+    /// The first field and character, 1-based.
     pub begin: (u32, u32),
-    /// The last; field 0: to the key's end, character 0: to the field's.
+    /// The last field and character. Field 0 means the end of the key; character 0, the end of the
+    /// field.
     pub end: (u32, u32),
-    /// By its value as a number.
+    /// Whether to compare numerically.
     pub number: bool,
-    /// The largest first.
+    /// Whether to sort in descending order.
     pub reverse: bool,
 }
 
-/// Where a field begins in a key, and where it ends.
+/// Returns the byte range of a field in a key.
 fn place(key: &[u8], separator: u8, field: u32) -> Option<(usize, usize)> {
     let mut at = 0;
     for _ in 1..field {
@@ -26,7 +27,7 @@ fn place(key: &[u8], separator: u8, field: u32) -> Option<(usize, usize)> {
 }
 
 impl Field {
-    /// These bytes of a key; `None`: it has no such field.
+    /// Extracts this range from a key, or returns `None` if the key is too short.
     pub fn of<'a>(&self, key: &'a [u8], separator: u8) -> Option<&'a [u8]> {
         let begin = place(key, separator, self.begin.0)?.0 + self.begin.1 as usize - 1;
         let end = match (self.end, place(key, separator, self.end.0)) {
@@ -38,7 +39,7 @@ impl Field {
     }
 }
 
-/// Appends bytes of a field that are in the order of its values. One that is missing is first.
+/// Appends an order-preserving encoding of a field. A missing field is the smallest value.
 pub fn encode(field: &Field, bytes: Option<&[u8]>, out: &mut Vec<u8>) {
     let from = out.len();
     match bytes {
@@ -48,7 +49,7 @@ pub fn encode(field: &Field, bytes: Option<&[u8]>, out: &mut Vec<u8>) {
             out.push(1);
             for byte in bytes {
                 out.push(*byte);
-                // A zero ends it, unless it is marked.
+                // Escape zero bytes, since zeros terminate the field.
                 out.extend((*byte == 0).then_some(0xff));
             }
             out.extend([0, 0]);
@@ -59,7 +60,8 @@ pub fn encode(field: &Field, bytes: Option<&[u8]>, out: &mut Vec<u8>) {
     }
 }
 
-/// As `sort -n` reads it: a sign, digits, and a point with more. What is no number is 0.
+/// Encodes a number as `sort -n` parses it: sign, digits and optional fraction. Anything else
+/// counts as 0.
 fn number(text: &[u8], out: &mut Vec<u8>) {
     let (negative, text) = match text.strip_prefix(b"-") {
         Some(text) => (true, text),
@@ -85,7 +87,7 @@ fn number(text: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Reads options. What `sort` has beyond `-k`, `-n` and `-r` is refused.
+/// Parses `sort` options. Only `-k`, `-n` and `-r` are accepted.
 pub fn read_fields(options: &str) -> Result<Vec<Field>, String> {
     let bad = || format!("{options:?}: say -k1,1 -k2,2nr, as sort takes it; n and r are known");
     let (mut fields, mut all) = (Vec::new(), Field { begin: (1, 1), ..Field::default() });
@@ -120,7 +122,7 @@ fn mark(field: &mut Field, flags: &str) -> Option<()> {
     Some(())
 }
 
-/// `2.3,4nr`
+/// Parses one key spec, such as `2.3,4nr`.
 fn read_field(text: &str) -> Option<Field> {
     let mut field = Field::default();
     let (begin, end) = text.split_once(',').map_or((text, None), |(a, b)| (a, Some(b)));

@@ -1,56 +1,57 @@
-//! What a user asks for, and the plan that all back ends carry out.
+//! The job spec, and the plan that every backend executes.
 
 use crate::{Keys, Split};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Reducers of one job.
+/// Maximum reducers per job.
 pub const REDUCES_MAX: u32 = 10_000;
-/// How often a task may be tried.
+/// The upper bound for a job's `attempts`.
 const ATTEMPTS_MAX: u32 = 100;
-/// The least memory of a task, bytes: a line of the largest size has to find room in it.
+/// Minimum memory per task, bytes. A line of the maximum size must fit.
 const MEMORY_MIN: u64 = 128 << 20;
-/// The longest name, bytes.
+/// Maximum name length, bytes.
 const NAME_MAX: usize = 40;
 
-/// A job. A program is its words; without any there is none, and lines pass as they are.
+/// A MapReduce job. Each program is an argument list; an empty list passes lines through unchanged.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
 pub struct Job {
-    /// By which people know it.
+    /// The display name.
     pub name: String,
-    /// Gets the lines of the input.
+    /// The program that receives the input lines.
     pub mapper: Vec<String>,
-    /// Gets sorted lines of one mapper, before they are sent to the reducers.
+    /// The program that receives one mapper's sorted output before the shuffle.
     pub combiner: Vec<String>,
-    /// Gets sorted lines of all mappers.
+    /// The program that receives the sorted output of all mappers.
     pub reducer: Vec<String>,
-    /// How many reducers there are. 0: what the mappers print is the output.
+    /// The number of reducers; 0 makes a map-only job.
     pub reduces: u32,
-    /// Where a mapper's lines have their keys.
+    /// The key format of the mapper's output.
     pub keys: Keys,
-    /// Variables for the programs.
+    /// Environment variables for the programs.
     pub env: BTreeMap<String, String>,
-    /// How often a task is tried until the job has failed.
+    /// Maximum attempts per task before the job fails.
     pub attempts: u32,
-    /// A program that neither reads nor writes for so long is ended, s. 0: never.
+    /// The inactivity timeout for a program, s; 0 disables it.
     pub quiet_s: u64,
-    /// What each task may use, bytes.
+    /// Memory per task, bytes.
     pub memory: u64,
-    /// Into how large parts files are cut, bytes. 0: that depends on how large they are.
+    /// The split size in bytes; 0 derives it from the input size.
     pub split: u64,
-    /// The mapper gets a tab where a line's key ends: at the first such byte, or else at its end.
+    /// The key-value separator of input lines. Its first occurrence becomes a tab; a line without
+    /// it gets a trailing tab.
     #[serde(default)]
     pub pairs: Option<u8>,
-    /// The mapper gets before each line where that begins in its file, and a tab.
+    /// Whether to prefix each input line with its file offset and a tab.
     #[serde(default)]
     pub offsets: bool,
-    /// Each map task reads so many lines. 0: splits go by their bytes.
+    /// Lines per map task; 0 splits by bytes.
     #[serde(default)]
     pub lines_each: u32,
-    /// The mapper begins anew for each file, also if a task reads several.
+    /// Whether to restart the mapper for each file of a split.
     #[serde(default)]
     pub per_file: bool,
-    /// So many lines at which a program fails are left out.
+    /// Maximum bad records to skip: lines on which a program fails.
     #[serde(default)]
     pub skip_bad: u32,
 }
@@ -78,12 +79,12 @@ impl Default for Job {
     }
 }
 
-/// A setting that no job can have, in words for who wrote it.
+/// An invalid setting, with a user-facing message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Bad(pub String);
 
 impl Job {
-    /// Refuses what cannot be run.
+    /// Validates the job.
     pub fn check(&self) -> Result<(), Bad> {
         let bad = |why: String| Err(Bad(why));
         let plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
@@ -120,33 +121,34 @@ impl Job {
     }
 }
 
-/// What is to be done: made once, and carried out by any back end.
+/// An execution plan, built once and run by any backend.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
 pub struct Plan {
-    /// Who wrote it: another version may read it differently.
+    /// The Synod version that wrote the plan. Other versions may interpret it differently.
     pub version: String,
-    /// The run's name, such as `job_1766230662123_0042`.
+    /// The run ID, such as `job_1766230662123_0042`.
     pub id: String,
-    /// What was asked for.
+    /// The job spec.
     pub job: Job,
-    /// The input, a map task for each.
+    /// The input splits, one per map task.
     pub splits: Vec<Split>,
-    /// Mappers begin anew for each file of a split: the job wants that, or they ask which file they read.
+    /// Whether mappers restart for each file, because the job says so or they use the input file
+    /// variables.
     pub per_file: bool,
-    /// Language and time zone of who started it: programs sort and print by them.
+    /// The submitter's locale and time zone, which affect how programs sort and print.
     pub locale: BTreeMap<String, String>,
-    /// The folder with all that the run needs and makes.
+    /// The run's working directory.
     pub folder: String,
-    /// Where the output goes if that is in a bucket: `s3://BUCKET/PREFIX`.
+    /// The output location if it is in a bucket: `s3://BUCKET/PREFIX`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<String>,
-    /// Where the job's machines find what they share, if that is not the folder.
+    /// The location of the state shared between machines, if not the working directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shared: Option<String>,
 }
 
 impl Plan {
-    /// How many map tasks there are.
+    /// Returns the number of map tasks.
     pub fn maps(&self) -> u32 {
         self.splits.len() as u32
     }

@@ -1,24 +1,24 @@
-//! What a line is found by, which reducer gets it, and what stands before what.
+//! Key extraction, partitioning and sort order.
 
 use crate::field::{Field, encode, read_fields};
 use memchr::memchr;
 use serde::{Deserialize, Serialize};
 
-/// Where a mapper's lines have their keys, and how these decide.
+/// The key format of a mapper's output, with the rules for partitioning and sorting.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 #[serde(default)]
 pub struct Keys {
-    /// What ends a field of a line.
+    /// The field separator of a line.
     pub separator: u8,
-    /// How many of these fields are the key.
+    /// The number of leading fields that form the key.
     pub fields: u32,
-    /// What ends a field within a key, for the two below.
+    /// The field separator within a key, used by `partition` and `order`.
     pub inner: u8,
-    /// The reducer is chosen by these fields; by the whole key if there are none.
+    /// The fields that select the reducer; the whole key if empty.
     pub partition: Vec<Field>,
-    /// Without such fields the key counts as a text of Java, in UTF-16, and not by its bytes.
+    /// Whether to hash the whole key as a Java string (UTF-16) rather than as bytes.
     pub as_text: bool,
-    /// Lines are sorted by these fields; by the bytes of the key if there are none.
+    /// The sort fields; the key's raw bytes if empty.
     pub order: Vec<Field>,
 }
 
@@ -35,31 +35,31 @@ impl Default for Keys {
     }
 }
 
-/// Java's hash, whose bytes are signed.
+/// Computes Java's hash code over signed bytes.
 fn hash(begin: i32, bytes: &[u8]) -> i32 {
     let add = |hash: i32, byte: &u8| hash.wrapping_mul(31).wrapping_add(i32::from(*byte as i8));
     bytes.iter().fold(begin, add)
 }
 
 impl Keys {
-    /// By what lines are sorted, in the words of `sort`: `-k1,1 -k2,2nr`.
+    /// Sets the sort order from `sort` options, such as `-k1,1 -k2,2nr`.
     pub fn sort_by(&mut self, options: &str) -> Result<(), String> {
         self.order = read_fields(options)?;
         Ok(())
     }
 
-    /// By what the reducer is chosen, in the same words.
+    /// Sets the partitioning fields from `sort` options.
     pub fn partition_by(&mut self, options: &str) -> Result<(), String> {
         self.partition = read_fields(options)?;
         Ok(())
     }
 
-    /// Whether a line is its key, a tab and its value as it stands.
+    /// Returns whether lines already have the form key, tab, value.
     pub fn are_plain(&self) -> bool {
         self.separator == b'\t' && self.fields == 1
     }
 
-    /// A line's key and value. Without enough fields, all of it is key.
+    /// Splits a line into key and value. A line with too few fields is all key.
     pub fn cut<'a>(&self, line: &'a [u8]) -> (&'a [u8], &'a [u8]) {
         let mut at = 0;
         for field in 1..=self.fields {
@@ -72,7 +72,8 @@ impl Keys {
         (line, &[])
     }
 
-    /// The same for a line of the combiner, which gets a tab behind each key whatever the separator is.
+    /// Splits a line of combiner output. The combiner's input always has a tab after the key,
+    /// whatever the separator.
     pub fn cut_combined<'a>(&self, line: &'a [u8]) -> (&'a [u8], &'a [u8]) {
         match memchr(b'\t', line).filter(|_| self.separator != b'\t') {
             Some(end) => (&line[..end], &line[end + 1..]),
@@ -80,7 +81,7 @@ impl Keys {
         }
     }
 
-    /// The number of the reducer that gets this key.
+    /// Returns the partition (reducer number) of a key.
     pub fn part(&self, key: &[u8], reduces: u32) -> u32 {
         if reduces < 2 {
             return 0;
@@ -97,7 +98,7 @@ impl Keys {
         (hash & i32::MAX) as u32 % reduces
     }
 
-    /// Appends bytes that are in the order of the keys, if that is not the order of their own.
+    /// Appends the key's encoded sort fields. Appends nothing if keys sort by their raw bytes.
     pub fn rank(&self, key: &[u8], out: &mut Vec<u8>) {
         for field in &self.order {
             encode(field, field.of(key, self.inner), out);

@@ -1,11 +1,11 @@
-//! MapReduce by Hadoop's streaming contract: what a job is, how its input is cut, which line goes
-//! to which reducer in what order, and which task runs next. `docs/use/mapreduce.md` has the contract.
+//! The logic of MapReduce with Hadoop Streaming semantics: job specs, input splits, partitioning,
+//! sort order and task scheduling. `docs/use/mapreduce.md` specifies the contract.
 //!
 //! **Invariants**
-//! - Every line of the input is in exactly one split, wherever the splits are cut.
-//! - Where a line goes, and its place there, depend on the job and its input alone: not on the
-//!   machine, on memory, or on who is first. So every back end writes the same bytes.
-//! - Of all attempts of a task one counts.
+//! - Every input line belongs to exactly one split, wherever the boundaries fall.
+//! - A line's partition and position depend only on the job and its input, not on the machine,
+//!   memory or timing. Every backend thus writes the same bytes.
+//! - Only one attempt of each task counts.
 
 mod command;
 mod env;

@@ -1,12 +1,12 @@
-//! Lines, which end with LF, CR LF or a lone CR, and are written with LF.
+//! Line handling. Input lines end with LF, CR LF or a lone CR; output lines end with LF.
 
 use memchr::{memchr, memchr_iter, memchr2, memrchr};
 
-/// The mark that some programs begin a text in UTF-8 with. It is no part of the first line.
+/// The UTF-8 byte order mark (BOM), which is not part of the first line.
 const MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// Appends the bytes, with each end of a line as LF. `after_cr`: the last byte before was a CR,
-/// whose line has its end already; a LF that follows belongs to it.
+/// Appends `bytes` with line endings normalized to LF. `after_cr` means the previous chunk ended
+/// with a CR, so a leading LF is skipped.
 fn with_lf(after_cr: &mut bool, mut bytes: &[u8], out: &mut Vec<u8>) {
     if bytes.is_empty() {
         return;
@@ -27,19 +27,19 @@ fn with_lf(after_cr: &mut bool, mut bytes: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(bytes);
 }
 
-/// The lines of a stream that comes in pieces.
+/// Splits a chunked stream into lines.
 #[derive(Default)]
 pub struct Lines {
     held: Vec<u8>,
-    /// What was given out.
+    /// Bytes of `held` already returned.
     given: usize,
-    /// Up to here there is no end of a line that was not given out.
+    /// Bytes of `held` already scanned for a line ending.
     seen: usize,
     after_cr: bool,
 }
 
 impl Lines {
-    /// Takes the next piece.
+    /// Buffers the next chunk.
     pub fn push(&mut self, bytes: &[u8]) {
         self.held.drain(..self.given);
         self.seen -= self.given;
@@ -47,8 +47,8 @@ impl Lines {
         with_lf(&mut self.after_cr, bytes, &mut self.held);
     }
 
-    /// Takes the next piece, and gives out all lines that end in it, without their ends. Most of them
-    /// are not copied for that.
+    /// Calls `to` for each line that ends in this chunk, without the terminator. Most lines are not
+    /// copied.
     pub fn each<E>(
         &mut self,
         mut bytes: &[u8],
@@ -79,7 +79,7 @@ impl Lines {
         Ok(())
     }
 
-    /// The next line that has ended, without its end.
+    /// Returns the next complete line, without its terminator.
     pub fn next_line(&mut self) -> Option<&[u8]> {
         let Some(at) = memchr(b'\n', &self.held[self.seen..]) else {
             self.seen = self.held.len();
@@ -91,12 +91,12 @@ impl Lines {
         Some(&self.held[from..to])
     }
 
-    /// Bytes of the line that has not ended.
+    /// Returns the length of the incomplete line.
     pub fn open(&self) -> usize {
         self.held.len() - self.given
     }
 
-    /// The last line, if it has no end. The stream is over.
+    /// Returns the unterminated last line at the end of the stream, if any.
     pub fn last_line(&mut self) -> Option<&[u8]> {
         let from = std::mem::replace(&mut self.given, self.held.len());
         self.seen = self.given;
@@ -104,48 +104,49 @@ impl Lines {
     }
 }
 
-/// Where a split's reader is.
+/// A split reader's state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Place {
-    /// In a line that began before the split.
+    /// In a line that started before the split.
     Before,
     /// At the end of that line.
     Between,
-    /// In the split.
+    /// Inside the split.
     Within,
-    /// Behind it, in the last line that began in it.
+    /// Past the end, finishing the last line that started in the split.
     Last,
-    /// All of its lines were seen.
+    /// All of the split's lines have been read.
     Done,
 }
 
-/// Cuts a split's lines out of a file: those that begin in it.
+/// Extracts from a file the lines that start in a split.
 pub struct Cut {
     at: u64,
     end: u64,
     place: Place,
     after_cr: bool,
-    /// The last line has no end yet.
+    /// Whether the current line is unterminated.
     open: bool,
-    /// The file has begun with a mark.
+    /// Whether the file starts with a BOM.
     marked: bool,
 }
 
 impl Cut {
-    /// The lines that begin at the bytes from `start` up to, and without, `end`.
+    /// Creates a reader for the lines that start in `start..end`.
     pub fn new(start: u64, end: u64) -> Cut {
-        // The byte before says whether a line begins here.
+        // Read the preceding byte to learn whether a line starts at `start`.
         let place = if start == 0 { Place::Within } else { Place::Before };
         Cut { at: start.saturating_sub(1), end, place, after_cr: false, open: false, marked: false }
     }
 
-    /// Where in the file it goes on.
+    /// Returns the file offset of the next byte to supply.
     pub fn at(&self) -> u64 {
         self.at
     }
 
-    /// Takes the bytes that follow, and appends the lines among them. False: it wants no more.
-    /// The first piece of a file has three bytes at least, if the file has.
+    /// Consumes the next chunk and appends the split's lines to `out`. Returns `false` when the
+    /// split is complete. A file's first chunk must hold at least three bytes, unless the file is
+    /// shorter.
     pub fn take(&mut self, mut bytes: &[u8], out: &mut Vec<u8>) -> bool {
         if self.at == 0 && self.place == Place::Within && bytes.starts_with(MARK) {
             (bytes, self.marked) = (self.skip(bytes, MARK.len()), true);
@@ -159,12 +160,12 @@ impl Cut {
         self.place != Place::Done
     }
 
-    /// The same with each line's place in the file before it, and a tab.
+    /// Works like `take`, but prefixes each line with its file offset and a tab.
     pub fn take_with_offsets(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> bool {
         for line in bytes.split_inclusive(|byte| matches!(byte, b'\r' | b'\n')) {
             let (begins, from) = ((!self.open).then_some(self.at), out.len());
             self.take(line, out);
-            // The first line begins before its mark.
+            // The first line's offset is 0, even after a BOM.
             let first = |at: u64| if self.marked && at <= MARK.len() as u64 { 0 } else { at };
             if let Some(at) = begins.filter(|_| out.len() > from) {
                 out.splice(from..from, format!("{}\t", first(at)).into_bytes());
@@ -178,7 +179,7 @@ impl Cut {
         &bytes[count..]
     }
 
-    /// Goes on to the next place, or to the end of the bytes.
+    /// Advances to the next state or the end of `bytes`.
     fn step<'a>(&mut self, bytes: &'a [u8], out: &mut Vec<u8>) -> &'a [u8] {
         match self.place {
             Place::Before => match memchr2(b'\r', b'\n', bytes) {
@@ -222,7 +223,7 @@ impl Cut {
         }
     }
 
-    /// The file is over: its last line may have no end.
+    /// Terminates the last line at the end of the file.
     pub fn finish(&mut self, out: &mut Vec<u8>) {
         if std::mem::take(&mut self.open) {
             out.push(b'\n');
@@ -231,7 +232,8 @@ impl Cut {
     }
 }
 
-/// Puts a tab where a line's key ends: at the first separator, or else at its end.
+/// Converts lines to key-value pairs: replaces the first separator with a tab, or appends a tab if
+/// there is none.
 pub struct Pairs {
     separator: u8,
     lines: Lines,
@@ -239,12 +241,12 @@ pub struct Pairs {
 }
 
 impl Pairs {
-    /// Keys end at this byte.
+    /// Creates a converter for keys that end at `separator`.
     pub fn new(separator: u8) -> Pairs {
         Pairs { separator, lines: Lines::default(), pairs: Vec::new() }
     }
 
-    /// Takes the next piece of some lines, and gives out those that end in it.
+    /// Consumes a chunk and passes the completed lines to `to`.
     pub fn take<E>(
         &mut self,
         bytes: &[u8],
@@ -263,18 +265,17 @@ impl Pairs {
     }
 }
 
-/// Writes lines as the contract has them in an output: with LF, and with a tab at the end of a
-/// line that has none.
+/// Formats output lines as Hadoop does: LF endings, and a trailing tab on any line without a tab.
 #[derive(Default)]
 pub struct Tabs {
     after_cr: bool,
-    /// The last line has no end yet; whether it has a tab.
+    /// For an unterminated line, whether it contains a tab.
     open: Option<bool>,
     held: Vec<u8>,
 }
 
 impl Tabs {
-    /// Appends what follows.
+    /// Formats a chunk and appends it to `out`.
     pub fn take(&mut self, bytes: &[u8], out: &mut Vec<u8>) {
         let mut held = std::mem::take(&mut self.held);
         held.clear();
@@ -295,7 +296,7 @@ impl Tabs {
         self.held = held;
     }
 
-    /// There is no more: the last line may have no end.
+    /// Terminates the last line at the end of the stream.
     pub fn finish(&mut self, out: &mut Vec<u8>) {
         if let Some(tab) = self.open.take() {
             out.extend_from_slice(if tab { b"\n" } else { b"\t\n" });

@@ -1,80 +1,80 @@
-//! What tasks did, and what they leave.
+//! Task reports: statistics and outputs.
 
 use crate::{Kind, TaskId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// What programs have counted: by group and name.
+/// User counters, by group and name.
 pub type Counters = BTreeMap<String, BTreeMap<String, i64>>;
 
-/// What a task did.
+/// A task's statistics and outputs.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 #[serde(default)]
 pub struct Report {
-    /// Bytes that it read.
+    /// Bytes read.
     pub read: u64,
-    /// Lines that it wrote.
+    /// Lines written.
     pub lines: u64,
-    /// Bytes that it wrote.
+    /// Bytes written.
     pub written: u64,
-    /// What its programs counted.
+    /// The counters its programs reported.
     pub counters: Counters,
-    /// What it leaves.
+    /// Its outputs.
     #[serde(skip_serializing_if = "Left::is_nothing")]
     pub left: Left,
-    /// How its time went.
+    /// Its timings.
     #[serde(skip_serializing_if = "Times::is_nothing")]
     pub times: Times,
 }
 
-/// How an attempt's time went, and what may have cost more of it than usual.
+/// An attempt's timings, and possible causes of slowness.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 #[serde(default)]
 pub struct Times {
-    /// From its beginning to its end, ms.
+    /// The total duration, ms.
     pub all_ms: u64,
-    /// It has waited so long for its input.
+    /// Time spent waiting for input, ms.
     pub input_ms: u64,
-    /// Sorting and writing took so long.
+    /// Time spent sorting and writing, ms.
     pub output_ms: u64,
-    /// The node that it ran on, if others could have.
+    /// The node it ran on; empty for a local job.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub node: String,
-    /// How many sorted runs a map has written. More than one: its memory was full.
+    /// The number of sorted runs a map wrote. More than one means that its buffer spilled.
     pub runs: u32,
-    /// The key that most of a reducer's lines have, if that is one.
+    /// A reducer's most frequent key, if one stands out.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hot: Option<Hot>,
 }
 
-/// A key, and about how many bytes have it.
+/// A hot key and its approximate volume.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Hot {
-    /// The beginning of it.
+    /// The start of the key.
     pub key: String,
-    /// Of the lines with it.
+    /// Bytes in the lines with this key.
     pub bytes: u64,
 }
 
-/// What an attempt leaves for the job. It counts if the job takes this attempt.
+/// An attempt's outputs. They count only if the job commits this attempt.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 #[serde(default)]
 pub struct Left {
-    /// By which name it is where the job keeps such things.
+    /// The name under which the outputs are stored.
     pub name: String,
-    /// What it has sent to the bucket of the output.
+    /// Pending uploads to the output bucket.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub uploads: Vec<Upload>,
 }
 
-/// An object that appears when the job is done.
+/// A multipart upload that is completed when the job succeeds.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Upload {
-    /// Its name in the output.
+    /// The object's name within the output.
     pub name: String,
-    /// The store's name for what was sent.
+    /// The upload ID.
     pub id: String,
-    /// The store's marks of the pieces, in order.
+    /// The ETags of the parts, in order.
     pub tags: Vec<String>,
 }
 
@@ -91,7 +91,7 @@ impl Left {
 }
 
 impl Report {
-    /// Adds what another did. What they leave, and their times, stay apart.
+    /// Adds another report's statistics and counters, but not its outputs or timings.
     pub fn add(&mut self, other: &Report) {
         self.read += other.read;
         self.lines += other.lines;
@@ -106,23 +106,23 @@ impl Report {
     }
 }
 
-/// The sum of what tasks did.
+/// Totals over a job's tasks.
 #[derive(Serialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Totals {
-    /// Map tasks that are done.
+    /// Completed map tasks.
     pub maps: u32,
-    /// Reduce tasks that are done.
+    /// Completed reduce tasks.
     pub reduces: u32,
-    /// Of the maps.
+    /// The sum of the map reports.
     pub map: Report,
-    /// Of the reducers.
+    /// The sum of the reduce reports.
     pub reduce: Report,
-    /// Attempts that failed.
+    /// Failed attempts.
     pub failed: u32,
 }
 
 impl Totals {
-    /// Adds what a task did.
+    /// Adds a completed task's report.
     pub fn add(&mut self, task: TaskId, report: &Report) {
         let (count, sum) = match task.kind {
             Kind::Map => (&mut self.maps, &mut self.map),

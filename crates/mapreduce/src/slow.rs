@@ -1,123 +1,123 @@
-//! Why a job took long: what its tasks have reported, read by somebody who has seen such jobs.
+//! Explains a slow job by applying heuristics to its task reports.
 
 use crate::{Kind, Packing, Plan, Report, TaskId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// A task took long if it took so many times as long as others.
+/// A task is a straggler if it takes this many times the median.
 const LATE: u64 = 2;
-/// What takes less is nobody's trouble, ms.
+/// Shorter durations are not reported, ms.
 const SHORT_MS: u64 = 1_000;
-/// A key is hot if it has so much of its reducer's lines, in hundredths.
+/// The percentage of a reducer's input that makes a key hot.
 const HOT: u64 = 20;
-/// What most of the time is spent with, in hundredths.
+/// The percentage of time that counts as dominant.
 const MOST: u64 = 50;
-/// So many maps of so few milliseconds are too many.
+/// Splits are too small if there are `MANY` maps with a median below `TINY_MS`.
 const MANY: usize = 50;
 const TINY_MS: u64 = 200;
 
-/// What is kept of a job for that.
+/// The job statistics kept for this analysis.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
 pub struct Summary {
-    /// The run's name.
+    /// The run ID.
     pub id: String,
-    /// How long it took, or has run, ms.
+    /// The job's duration so far, ms.
     pub took_ms: u64,
-    /// How many maps and reducers there are.
+    /// The numbers of maps and reducers.
     pub tasks: (u32, u32),
-    /// What each task might use, bytes.
+    /// Memory per task, bytes.
     pub memory: u64,
-    /// Those that are done.
+    /// The completed tasks.
     pub done: Vec<Ran>,
 }
 
-/// A task that is done.
+/// A completed task.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
 pub struct Ran {
-    /// Which.
+    /// The task's ID.
     pub task: TaskId,
-    /// What it read, if that was one file.
+    /// The input path, if it read a single file.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub input: String,
-    /// What it did.
+    /// The task's report.
     #[serde(flatten)]
     pub report: Report,
 }
 
-/// A reason, and what to do about it.
+/// A cause of slowness. Its `Display` form includes advice.
 #[derive(Serialize, Clone, PartialEq, Eq, Debug)]
 #[serde(tag = "why", rename_all = "snake_case")]
 pub enum Finding {
-    /// A compressed file is read by one task.
+    /// One task had to read a whole compressed file.
     Packed {
-        /// That task.
+        /// The task.
         task: TaskId,
         /// The file.
         file: String,
-        /// How long it took.
+        /// The task's duration.
         ms: u64,
-        /// How long others took.
+        /// The median task duration.
         usual_ms: u64,
     },
-    /// A large part of a reducer's lines has the same key.
+    /// A large share of a reducer's input has one key.
     HotKey {
         /// The reducer.
         task: TaskId,
-        /// The beginning of the key.
+        /// The start of the key.
         key: String,
-        /// How much of its input has it, in hundredths.
+        /// The key's percentage of the reducer's input.
         percent: u64,
-        /// How long it took.
+        /// The reducer's duration.
         ms: u64,
     },
-    /// One reducer does what several could.
+    /// The only reducer is the bottleneck.
     OneReducer {
-        /// How much of the job's time it took, in hundredths.
+        /// Its percentage of the job's duration.
         percent: u64,
     },
     /// A node is slower than others.
     SlowNode {
-        /// Which.
+        /// The node.
         node: String,
-        /// What its maps read in a second, bytes.
+        /// The median read rate of its maps, bytes per second.
         rate: u64,
-        /// What those of the others read.
+        /// The median read rate on the other nodes.
         usual: u64,
     },
-    /// The programs take most of the time.
+    /// The user's programs take most of the time.
     Programs {
-        /// Of the maps, or of the reducers.
+        /// The phase: map or reduce.
         of: Kind,
-        /// How much of it, in hundredths.
+        /// The percentage of task time.
         percent: u64,
     },
     /// Reading takes most of the time.
     Input {
-        /// How much of it, in hundredths.
+        /// The percentage of task time.
         percent: u64,
     },
     /// Maps had too little memory.
     Memory {
-        /// How many of them wrote several runs.
+        /// The number of maps that spilled.
         maps: usize,
-        /// What a task might use, bytes.
+        /// Memory per task, bytes.
         memory: u64,
     },
-    /// Beginning a task takes longer than its work.
+    /// Task startup takes longer than the work.
     Tiny {
-        /// How many maps there were.
+        /// The number of maps.
         maps: usize,
-        /// How long they took, ms.
+        /// Their median duration, ms.
         usual_ms: u64,
     },
-    /// Another task took much longer than others.
+    /// A straggler without a known cause.
     Late {
-        /// Which.
+        /// The task.
         task: TaskId,
-        /// How long it took.
+        /// The task's duration.
         ms: u64,
-        /// How long others took.
+        /// The median task duration.
         usual_ms: u64,
     },
 }
@@ -132,7 +132,7 @@ fn percent(part: u64, of: u64) -> u64 {
 }
 
 impl Summary {
-    /// Of a job of which this is done.
+    /// Summarizes a job from the reports of its completed tasks.
     pub fn of(plan: &Plan, reports: &BTreeMap<TaskId, Report>, took_ms: u64) -> Summary {
         let ran = |(task, report): (&TaskId, &Report)| {
             let split = plan.splits.get(task.number as usize).filter(|_| task.kind == Kind::Map);
@@ -154,7 +154,7 @@ impl Summary {
         self.done.iter().filter(|ran| ran.task.kind == kind).collect()
     }
 
-    /// Why it took as long as it did; nothing, if no task and no node stands out.
+    /// Returns the causes of slowness; empty if nothing stands out.
     pub fn why_slow(&self) -> Vec<Finding> {
         let (maps, reduces) = (self.all(Kind::Map), self.all(Kind::Reduce));
         let mut found = Vec::new();
@@ -180,7 +180,7 @@ impl Summary {
         found
     }
 
-    /// Tasks that took much longer than others of their kind, and why.
+    /// Finds stragglers among tasks of one kind, and their causes.
     fn late(&self, all: &[&Ran], found: &mut Vec<Finding>) {
         let usual_ms = middle(all.iter().map(|ran| ran.report.times.all_ms).collect());
         let alone = all.len() == 1;
@@ -194,7 +194,7 @@ impl Summary {
             if let Some((hot, percent)) = hot.filter(|(_, percent)| *percent >= HOT) {
                 found.push(Finding::HotKey { task, key: hot.key.clone(), percent, ms });
             } else if alone {
-                // There is nothing to compare it with.
+                // A single task has no baseline.
             } else if Packing::of(&ran.input).is_some() {
                 found.push(Finding::Packed { task, file: ran.input.clone(), ms, usual_ms });
             } else {
@@ -204,10 +204,10 @@ impl Summary {
     }
 }
 
-/// Nodes whose maps read at less than half of the others' speed.
+/// Finds nodes whose maps read at less than half the rate of the others.
 fn slow_nodes(maps: &[&Ran]) -> Vec<Finding> {
     let mut rates: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
-    // What is short says little.
+    // Short tasks give unreliable rates.
     for ran in maps.iter().filter(|ran| ran.report.times.all_ms >= TINY_MS) {
         let times = &ran.report.times;
         let rate = ran.report.read.saturating_mul(1_000) / times.all_ms.max(1);
@@ -221,7 +221,7 @@ fn slow_nodes(maps: &[&Ran]) -> Vec<Finding> {
     slow.collect()
 }
 
-/// What most of the time went into, if that is known and long.
+/// Reports whether input or the user's programs dominate a phase's time.
 fn spent((of, all): (Kind, &Vec<&Ran>)) -> Option<Finding> {
     let sum = |part: fn(&Report) -> u64| all.iter().map(|ran| part(&ran.report)).sum::<u64>();
     let (time, input) = (sum(|r| r.times.all_ms), sum(|r| r.times.input_ms));

@@ -1,18 +1,19 @@
-//! How the input is cut: a map task for each split.
+//! Divides the input into splits, one per map task.
 
 use serde::{Deserialize, Serialize};
 
-/// Map tasks of one job.
+/// Maximum map tasks per job.
 pub const MAPS_MAX: usize = 10_000;
-/// Files of one job's input. The plan names each, and each task reads the plan.
+/// Maximum input files per job. The plan lists each, and every task reads the plan.
 pub const FILES_MAX: usize = 100_000;
-/// Small inputs have work for so many cores, too. It must depend on the input alone, so that all back
-/// ends have the same tasks.
+/// The target parallelism for small inputs. It is a constant so that all backends create the same
+/// tasks.
 const CORES: u64 = 8;
-/// The same if the mapper begins anew for each file: that takes longer than beginning some more tasks.
+/// Replaces `CORES` when the mapper restarts for each file, which costs more than starting extra
+/// tasks.
 const CORES_PER_FILE: u64 = 64;
 
-/// How a file is compressed.
+/// A file's compression format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Packing {
     /// `.gz`
@@ -21,12 +22,12 @@ pub enum Packing {
     Bzip2,
     /// `.zst`
     Zstd,
-    /// In a way that is not read.
+    /// An unsupported format.
     Unknown,
 }
 
 impl Packing {
-    /// By the file's name; `None`: it is not compressed.
+    /// Detects the format from the file extension. Returns `None` if the file is uncompressed.
     pub fn of(path: &str) -> Option<Packing> {
         let name = path.rsplit('/').next().unwrap_or(path);
         match name.rsplit_once('.')?.1 {
@@ -39,25 +40,25 @@ impl Packing {
     }
 }
 
-/// A file of the input.
+/// An input file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Source {
-    /// Where it is.
+    /// The path or URL.
     pub path: String,
-    /// How large it is.
+    /// The size.
     pub bytes: u64,
-    /// What tells an object from a later one of the same name.
+    /// An object's ETag, which detects overwrites.
     pub tag: Option<String>,
 }
 
 impl Source {
-    /// Whether it can be read from the middle.
+    /// Returns whether the file is splittable.
     fn splits(&self) -> bool {
         Packing::of(&self.path).is_none()
     }
 
-    /// Cuts it into pieces of `size` bytes, the last of up to a tenth more. An empty file has one, too:
-    /// a mapper may print without input.
+    /// Cuts the file into pieces of `size` bytes; the last may be 10% larger. An empty file yields
+    /// one piece too, since a mapper may print without input.
     fn pieces(&self, size: u64) -> impl Iterator<Item = Piece> {
         let most = if self.splits() { size.saturating_add(size / 10) } else { u64::MAX };
         let mut next = Some(0);
@@ -70,16 +71,16 @@ impl Source {
     }
 }
 
-/// A part of a file: the lines that begin in it.
+/// A byte range of a file. It owns the lines that start in it.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Piece {
     /// The file.
     pub path: String,
     /// The first byte.
     pub start: u64,
-    /// The byte behind the last.
+    /// The end offset, exclusive.
     pub end: u64,
-    /// What tells an object in a bucket from a later one of the same name.
+    /// An object's ETag, which detects overwrites.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tag: Option<String>,
 }
@@ -90,44 +91,44 @@ impl Piece {
     }
 }
 
-/// What one map task reads, in this order: a piece of a file, or several small files. No line crosses
-/// the end of a piece.
+/// The input of one map task, in order: a piece of a file, or several small files. No line spans
+/// two pieces.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 #[serde(transparent)]
 pub struct Split(pub Vec<Piece>);
 
 impl Split {
-    /// How much there is to read.
+    /// Returns the total size.
     pub fn bytes(&self) -> u64 {
         self.0.iter().map(Piece::bytes).fold(0, u64::saturating_add)
     }
 
-    /// Its piece, if that is the only one.
+    /// Returns the only piece, if there is exactly one.
     pub fn only(&self) -> Option<&Piece> {
         if let [piece] = &self.0[..] { Some(piece) } else { None }
     }
 }
 
-/// By how much the files of one split may weigh, and what.
+/// Limits for packing small files into one split.
 struct Share {
-    /// Bytes that they have at most.
+    /// Maximum bytes.
     size: u64,
-    /// What each file weighs beside its bytes: as much as one of them has on average, so that neither
-    /// many empty files nor a few full ones make a task that is longer than others.
+    /// A fixed weight per file, equal to the average file size, so that neither many empty files
+    /// nor a few large ones make a task a straggler.
     each: u64,
-    /// What they weigh at most.
+    /// Maximum total weight.
     most: u64,
 }
 
 impl Share {
-    /// Small files share splits of `size` bytes.
+    /// Computes the limits for splits of `size` bytes.
     fn of(sources: &[Source], all: u64, size: u64, cores: u64) -> Share {
         let each = (all / (sources.len() as u64).max(1)).max(1);
         let weight = each.saturating_mul(sources.len() as u64).saturating_add(all);
         Share { size, each, most: weight.div_ceil(cores) }
     }
 
-    /// Puts pieces together that follow one another. `None`: there are more than [`MAPS_MAX`].
+    /// Packs consecutive pieces into splits. Returns `None` if that exceeds [`MAPS_MAX`].
     fn pack(&self, pieces: impl Iterator<Item = Piece>) -> Option<Vec<Split>> {
         let (mut splits, mut bytes, mut weight) = (Vec::<Split>::new(), 0u64, 0u64);
         for piece in pieces {
@@ -148,9 +149,9 @@ impl Share {
     }
 }
 
-/// Cuts large files into splits of `size` bytes, and has small ones share them (0: of a usual size).
-/// They are larger if there were more than [`MAPS_MAX`] otherwise. `per_file`: the mapper begins anew for
-/// each file.
+/// Cuts large files and packs small ones into splits of `size` bytes (0 for the default). The size
+/// grows as needed to stay within [`MAPS_MAX`]. `per_file` means that the mapper restarts for each
+/// file.
 pub fn splits(sources: &[Source], size: u64, per_file: bool) -> Result<Vec<Split>, String> {
     if sources.len() > FILES_MAX {
         return Err(format!(
@@ -165,7 +166,7 @@ pub fn splits(sources: &[Source], size: u64, per_file: bool) -> Result<Vec<Split
             let cores = if per_file { CORES_PER_FILE } else { CORES };
             Share::of(sources, all, (all / CORES).clamp(4 << 20, 32 << 20), cores)
         }
-        // Who names a size wants that one, on however few cores.
+        // Honor an explicit size, even if it limits parallelism.
         size => Share { size, each: 0, most: u64::MAX },
     };
     loop {

@@ -1,4 +1,4 @@
-//! Which task runs next, and what becomes of the job when one has ended.
+//! The job's state machine: task order, retries and the final verdict.
 
 mod copies;
 
@@ -8,23 +8,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
-/// A task's part in the job.
+/// A task's phase.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
     /// Reads a split.
     Map,
-    /// Reads what all maps have for it.
+    /// Reads one partition of every map's output.
     Reduce,
 }
 
-/// A task: `m-00017` or `r-00003`.
+/// A task ID, such as `m-00017` or `r-00003`.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[serde(try_from = "String", into = "String")]
 pub struct TaskId {
-    /// Its part.
+    /// The phase.
     pub kind: Kind,
-    /// Its number among those, from 0.
+    /// The 0-based number within the phase.
     pub number: u32,
 }
 
@@ -62,77 +62,78 @@ impl FromStr for TaskId {
     }
 }
 
-/// One try of a task.
+/// One attempt at a task.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Attempt {
     /// The task.
     pub task: TaskId,
-    /// How many there were before.
+    /// The number of earlier attempts.
     pub number: u32,
-    /// How much an earlier one had read when it failed, bytes. From shortly before there on this
-    /// one gets single lines, so that the line is known at which it fails.
+    /// The input offset at which the previous attempt failed. Around this offset, lines are fed one
+    /// at a time to identify the bad record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub careful: Option<u64>,
-    /// Lines that its program does not get, by their numbers from 1: earlier ones have failed there.
+    /// The 1-based numbers of lines to skip, on which earlier attempts failed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skip: Vec<u64>,
 }
 
-/// How the job is.
+/// A job's status.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// It goes on.
+    /// Still running.
     Goes,
     /// All tasks are done.
     Done,
-    /// It has failed, by this.
+    /// The job failed with this error.
     Failed(Box<Failure>),
 }
 
-/// What is known of a task's attempts.
+/// A task's attempt history.
 #[derive(Default)]
 struct Tried {
-    /// How many there were.
+    /// The number of attempts started.
     begun: u32,
     failures: Vec<Failure>,
-    /// How often what it had written was lost.
+    /// The number of times its output was lost.
     lost: u32,
-    /// Lines that are left out.
+    /// The lines to skip.
     skip: Vec<u64>,
-    /// How many failures there were when the last of them was found: they do not count.
+    /// The number of failures up to the last skipped line. They do not count toward the attempt
+    /// limit.
     forgiven: usize,
 }
 
-/// What is known of an attempt that runs.
+/// A running attempt's progress.
 #[derive(Default)]
 struct Runs {
-    /// Since when.
+    /// The time it was first seen running.
     since_ms: Option<u64>,
-    /// How much it has read, bytes.
+    /// Bytes read.
     read: u64,
 }
 
-/// The job's tasks.
+/// The state of a job's tasks.
 pub struct Tasks {
     maps: u32,
     reduces: u32,
     attempts: u32,
     waiting: BTreeSet<TaskId>,
-    /// By task and number.
+    /// Keyed by task and attempt number.
     running: BTreeMap<(TaskId, u32), Runs>,
     done: BTreeMap<TaskId, Report>,
-    /// How many of them are maps.
+    /// The number of maps in `done`.
     mapped: u32,
     tried: BTreeMap<TaskId, Tried>,
     failed: Option<Box<Failure>>,
-    /// How much each map has to read, bytes, if that is known.
+    /// Each map's input size in bytes, if known.
     sizes: Vec<u64>,
-    /// How many more lines may be left out.
+    /// The remaining budget of skipped lines.
     skips: u32,
 }
 
 impl Tasks {
-    /// Those of a plan.
+    /// Creates the tasks of a plan.
     pub fn of(plan: &Plan) -> Tasks {
         let (job, maps) = (&plan.job, plan.maps());
         Tasks {
@@ -142,7 +143,7 @@ impl Tasks {
         }
     }
 
-    /// None has begun.
+    /// Creates a job whose tasks are all pending.
     pub fn new(maps: u32, reduces: u32, attempts: u32) -> Tasks {
         let all = |kind, count| (0..count).map(move |number| TaskId { kind, number });
         Tasks {
@@ -160,7 +161,7 @@ impl Tasks {
         }
     }
 
-    /// What can begin now. Reducers wait until all maps are done, also those that run once more.
+    /// Starts the next runnable attempt, if any. Reducers wait for all maps, including reruns.
     pub fn begin(&mut self) -> Option<Attempt> {
         let task = *self.waiting.first()?;
         if self.failed.is_some() || (task.kind == Kind::Reduce && self.mapped < self.maps) {
@@ -182,7 +183,7 @@ impl Tasks {
         Attempt { task, number, careful, skip: tried.skip.clone() }
     }
 
-    /// An attempt has ended.
+    /// Records an attempt's outcome.
     pub fn ended(&mut self, attempt: &Attempt, outcome: Result<Report, Failure>) {
         let task = attempt.task;
         let ran = self.running.remove(&(task, attempt.number)).is_some();
@@ -202,7 +203,8 @@ impl Tasks {
     fn has_not(&mut self, task: TaskId, failure: Failure) {
         let is_lost = |failure: &Failure| matches!(failure.cause, Cause::Lost { .. });
         let mut over = matches!(failure.cause, Cause::Final { .. });
-        // What is lost is made anew, and its reducer waits for that. It is not the reducer's fault.
+        // Rerun a map whose output was lost. The reducer waits for it and is not charged an
+        // attempt.
         if let Cause::Lost { map, .. } = failure.cause {
             let map = TaskId { kind: Kind::Map, number: map };
             if self.done.remove(&map).is_some() {
@@ -231,12 +233,12 @@ impl Tasks {
         }
     }
 
-    /// Attempts of a task that run.
+    /// Returns a task's running attempts.
     fn of_task(&self, task: TaskId) -> impl Iterator<Item = (&(TaskId, u32), &Runs)> {
         self.running.range((task, 0)..=(task, u32::MAX))
     }
 
-    /// How the job is. It has failed only when nothing of it runs any more.
+    /// Returns the job's status. A failure is reported only once no attempt is running.
     pub fn verdict(&self) -> Verdict {
         match &self.failed {
             Some(failure) if self.running.is_empty() => Verdict::Failed(failure.clone()),
@@ -247,28 +249,28 @@ impl Tasks {
         }
     }
 
-    /// Whether it will fail, as soon as nothing of it runs.
+    /// Returns whether the job has failed, even if attempts are still running.
     pub fn has_failed(&self) -> bool {
         self.failed.is_some()
     }
 
-    /// How many maps and reducers there are.
+    /// Returns the numbers of maps and reducers.
     pub fn counts(&self) -> (u32, u32) {
         (self.maps, self.reduces)
     }
 
-    /// What the tasks that are done have done.
+    /// Returns the reports of the completed tasks.
     pub fn reports(&self) -> &BTreeMap<TaskId, Report> {
         &self.done
     }
 
-    /// By which names the maps have left their lines, in order.
+    /// Returns the names of the completed maps' outputs, in task order.
     pub fn sorted(&self) -> Vec<String> {
         let maps = self.done.iter().filter(|(task, _)| task.kind == Kind::Map);
         maps.map(|(_, report)| report.left.name.clone()).collect()
     }
 
-    /// What was done so far.
+    /// Returns the totals so far.
     pub fn totals(&self) -> Totals {
         let failed = self.tried.values().map(|tried| tried.failures.len()).sum::<usize>() as u32;
         let mut totals = Totals { failed, ..Totals::default() };

@@ -1,15 +1,15 @@
-//! Second copies of tasks that take much longer than others: the first of two that is done counts.
+//! Speculative execution: runs a backup attempt of a straggler, and uses whichever finishes first.
 
 use super::{Attempt, Runs, TaskId, Tasks};
 use crate::Kind;
 
-/// One of so many attempts may be a second copy; one may be in any case.
+/// At most 1/`OF` of the running attempts are backups, but one is always allowed.
 const OF: usize = 10;
-/// What is likely to end within this time needs none: beginning one takes as long, ms.
+/// A task expected to finish within this time gets no backup, since starting one takes as long, ms.
 const SOON_MS: u64 = 1_000;
 
 impl Tasks {
-    /// An attempt runs, and has read so much by now.
+    /// Records a running attempt's progress.
     pub fn seen(&mut self, attempt: &Attempt, now_ms: u64, read: u64) {
         if let Some(runs) = self.running.get_mut(&(attempt.task, attempt.number)) {
             runs.since_ms.get_or_insert(now_ms);
@@ -17,8 +17,8 @@ impl Tasks {
         }
     }
 
-    /// A second copy of the task that would end last, if a new one is likely to end sooner. Ask when
-    /// nothing else can begin.
+    /// Starts a backup of the task expected to finish last, if a new attempt would likely be
+    /// faster. Call this when nothing else can start.
     pub fn second(&mut self, now_ms: u64) -> Option<Attempt> {
         let copies = self.copies();
         if self.failed.is_some() || copies >= (self.running.len() / OF).max(1) {
@@ -34,19 +34,19 @@ impl Tasks {
         Some(self.attempt(task))
     }
 
-    /// How many second copies run.
+    /// Returns the number of running backups.
     pub fn copies(&self) -> usize {
         let tasks = self.running.keys().map(|(task, _)| *task);
         let next = self.running.keys().skip(1).map(|(task, _)| *task);
         tasks.zip(next).filter(|(task, next)| task == next).count()
     }
 
-    /// Whether an attempt changes nothing any more: another one has done its task.
+    /// Returns whether another attempt has already completed this attempt's task.
     pub fn is_needless(&self, attempt: &Attempt) -> bool {
         self.done.contains_key(&attempt.task)
     }
 
-    /// What the attempts that run have read by now, bytes: maps and reducers.
+    /// Returns the bytes read so far by running maps and by running reducers.
     pub fn reading(&self) -> [u64; 2] {
         let mut sums = [0, 0];
         for ((task, _), runs) in &self.running {
@@ -57,7 +57,7 @@ impl Tasks {
         sums
     }
 
-    /// How long tasks of this kind take, in the middle.
+    /// Returns the median duration of completed tasks of this kind.
     fn usual_ms(&self, kind: Kind) -> Option<u64> {
         let done = self.done.iter().filter(|(task, _)| task.kind == kind);
         let mut times: Vec<u64> = done.map(|(_, report)| report.times.all_ms).collect();
@@ -65,16 +65,16 @@ impl Tasks {
         times.get(times.len() / 2).copied()
     }
 
-    /// How long an attempt is likely to go on.
+    /// Estimates an attempt's remaining time.
     fn left_ms(&self, task: TaskId, runs: &Runs, now_ms: u64, usual: u64) -> Option<u64> {
         let ran = now_ms.saturating_sub(runs.since_ms?);
         let size = self.sizes.get(task.number as usize).filter(|_| task.kind == Kind::Map);
-        // At the speed that it has had; what its program does when it has read all is not in that.
+        // Extrapolate the read rate. This ignores any work the program does after its input ends.
         let by_speed = size.filter(|_| runs.read > 0).map_or(0, |size| {
             let left = u128::from(size.saturating_sub(runs.read)) * u128::from(ran);
             u64::try_from(left / u128::from(runs.read)).unwrap_or(u64::MAX)
         });
-        // The longer it has taken beyond what is usual, the longer it may go on.
+        // The more overdue an attempt is, the longer it is expected to continue.
         Some(by_speed.max(ran.saturating_sub(usual)))
     }
 }
