@@ -1,16 +1,16 @@
-//! Files that several users of a machine work with: who may read them, and errors that say who may not,
-//! and where.
+//! File helpers for jobs that span several Unix users: permissions, moves, and errors that name the
+//! user and path.
 
 use std::fs;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-/// Where the system has its users' names.
+/// The system's user database.
 const USERS: &str = "/etc/passwd";
 
-/// Gives an error of the system the place where it happened. If this user may not enter a folder on the
-/// way there, that one is named.
+/// Returns a function that adds `path` to an I/O error. A permission error also names the user and
+/// any inaccessible parent directory.
 pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
     move |e| {
         let mut why = format!("{}: {e}", path.display());
@@ -24,7 +24,7 @@ pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
     }
 }
 
-/// The outermost folder on the way to a place that this user may not enter.
+/// Returns the outermost ancestor directory that this user cannot enter.
 fn barrier(path: &Path) -> Option<&Path> {
     let is_closed = |folder: &&Path| {
         let inner = fs::metadata(folder.join("."));
@@ -33,7 +33,7 @@ fn barrier(path: &Path) -> Option<&Path> {
     path.ancestors().skip(1).filter(is_closed).last()
 }
 
-/// As whom this process works with files.
+/// Describes this process's effective user.
 fn user() -> String {
     let number = rustix::process::geteuid().as_raw().to_string();
     let users = fs::read_to_string(USERS).unwrap_or_default();
@@ -44,7 +44,8 @@ fn user() -> String {
     format!("user {}", name.unwrap_or(number))
 }
 
-/// Lets all users read a file, or all that is in a folder. `folders`: what they may do with these.
+/// Makes a file or directory tree world-readable. `folders` holds the mode bits to add to
+/// directories.
 pub fn open_up(path: &Path, folders: u32) -> io::Result<()> {
     let about = fs::symlink_metadata(path).map_err(at(path))?;
     if about.is_symlink() {
@@ -63,7 +64,7 @@ pub fn open_up(path: &Path, folders: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Moves a file, or a folder with all that is in it, also to another disk.
+/// Moves a file or directory tree, also across file systems.
 pub fn take_to(from: &Path, to: &Path) -> io::Result<()> {
     match fs::rename(from, to) {
         Err(e) if e.kind() == io::ErrorKind::CrossesDevices => {
@@ -81,7 +82,7 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
         return fs::copy(from, to).map(drop).map_err(at(to));
     }
     fs::create_dir(to).map_err(at(to))?;
-    // Before anything is in it: others must be able to remove what a copy that is cut short leaves.
+    // Set the mode first, so that other users can remove an interrupted copy.
     let mode = fs::metadata(from).map_err(at(from))?.permissions();
     fs::set_permissions(to, mode).map_err(at(to))?;
     for entry in fs::read_dir(from).map_err(at(from))? {

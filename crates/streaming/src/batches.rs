@@ -1,4 +1,5 @@
-//! Cuts the input into splits of so many lines each: a few lines that name work, such as files or settings.
+//! Splits the input by line count, for inputs where each line names a unit of work, such as a file
+//! or a setting.
 
 use crate::input;
 use crate::prepare::Refused;
@@ -6,7 +7,7 @@ use crate::program::Halt;
 use synod_mapreduce::{Cause, MAPS_MAX, Packing, Piece, Source, Split};
 use synod_s3::client::Buckets;
 
-/// Where every so-manieth line of a file begins. It stops when there are too many.
+/// Returns the start offset of each batch of `lines` lines. Stops early if there are too many.
 fn starts(whole: &Piece, lines: u32, buckets: Option<&Buckets>) -> Result<Vec<u64>, Refused> {
     let (mut starts, mut seen, mut begins) = (Vec::new(), 0_u64, true);
     let mut take = |text: &[u8]| {
@@ -28,7 +29,7 @@ fn starts(whole: &Piece, lines: u32, buckets: Option<&Buckets>) -> Result<Vec<u6
     }
 }
 
-/// A split for each `lines` lines of each file.
+/// Creates one split per `lines` lines of each file.
 pub fn batches(
     sources: &[Source],
     lines: u32,

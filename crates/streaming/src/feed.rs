@@ -1,4 +1,4 @@
-//! The input of a program: counts what it was given, and finds the line at which it fails.
+//! Feeds a program's stdin, counting the input and identifying the line on which the program fails.
 
 use crate::program::{Activity, Halt, PIPE, other};
 use memchr::memchr;
@@ -10,26 +10,27 @@ use std::process::ChildStdin;
 use std::time::Duration;
 use synod_mapreduce::Record;
 
-/// What a program may have read and not looked at when it failed, beyond what is in the pipe.
+/// The input a failed program may have buffered but not processed, in addition to the pipe's
+/// contents.
 const AHEAD: u64 = 256 << 10;
-/// So much of a line is told.
+/// Maximum bytes of a line that are reported.
 const SHOWN: usize = 400;
-/// Between two looks whether a program has read its line.
+/// Poll interval while waiting for a program to read a line.
 const LOOK_EVERY: Duration = Duration::from_micros(20);
 
-/// How a program gets its input, if an earlier attempt has failed.
+/// Instructions for feeding a retry after a failed attempt.
 #[derive(Clone, Default)]
 pub struct Care {
-    /// How much that had read.
+    /// The input offset at which the previous attempt failed.
     pub fed: Option<u64>,
-    /// Lines that are left out, by their numbers from 1, in order.
+    /// The sorted, 1-based numbers of the lines to skip.
     pub skip: Vec<u64>,
-    /// A file for them.
+    /// The file that collects skipped lines.
     pub skipped: PathBuf,
 }
 
 impl Care {
-    /// The same for a program whose input begins so many bytes and lines later.
+    /// Rebases the instructions for a program whose input starts `bytes` and `lines` later.
     pub(crate) fn behind(&self, bytes: u64, lines: u64) -> Care {
         let later = self.skip.iter().filter(|line| **line > lines).map(|line| line - lines);
         let fed = self.fed.and_then(|fed| fed.checked_sub(bytes));
@@ -41,16 +42,16 @@ impl Care {
 pub struct Feed<'a> {
     pipe: ChildStdin,
     activity: &'a Activity,
-    /// Bytes that it was given, or that were left out.
+    /// Bytes written or skipped.
     fed: u64,
-    /// From one byte up to another it gets single lines.
+    /// The byte range in which lines are fed one at a time.
     careful: (u64, u64),
     care: &'a Care,
-    /// A line that has not ended, then.
+    /// The incomplete line, in line-by-line mode.
     open: Vec<u8>,
-    /// Lines that it was given.
+    /// The number of lines written or skipped.
     lines: u64,
-    /// The last line that it has read.
+    /// The last line the program read.
     last: Option<Record>,
 }
 
@@ -64,7 +65,7 @@ impl Feed<'_> {
         Feed { pipe, activity, fed: 0, careful, care, open, lines, last }
     }
 
-    /// Gives it more: lines, which may come in pieces.
+    /// Writes a chunk of input, which need not end at a line boundary.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Halt> {
         if self.careful.0 == u64::MAX && self.care.skip.is_empty() {
             return self.give(bytes);
@@ -93,11 +94,12 @@ impl Feed<'_> {
             return Ok(());
         }
         if self.fed > self.careful.1 {
-            // It has passed the place, and may fail at any other.
+            // The program is past the earlier failure, so a new one could be on any line.
             self.last = None;
             return Ok(());
         }
-        // It asks for the next line when it is done with this one.
+        // Wait for the pipe to empty: the program reads this line only after finishing the previous
+        // one.
         let mut closed = false;
         while rustix::io::ioctl_fionread(&self.pipe).unwrap_or(0) > 0 {
             if closed {
@@ -105,7 +107,7 @@ impl Feed<'_> {
             }
             let mut ends = [PollFd::new(&self.pipe, PollFlags::empty())];
             let wait = Timespec::try_from(LOOK_EVERY).ok();
-            // It may have read the line before it ended.
+            // Check once more after a close, since it may have read the line before exiting.
             closed = poll(&mut ends, wait.as_ref()).is_ok_and(|ready| ready > 0);
         }
         let text = &line[..memchr(b'\n', line).unwrap_or(line.len()).min(SHOWN)];
@@ -130,14 +132,14 @@ impl Feed<'_> {
         Ok(())
     }
 
-    /// How much it was given, and the last line that it has read, if that is known. If it fails when it has
-    /// read all, it may be by that line or without one: nobody can tell.
+    /// Returns the bytes fed and the last line read, if known. If the program fails after reading
+    /// everything, that line may or may not be the cause.
     pub(crate) fn end(self) -> (u64, Option<Record>) {
         (self.fed, self.last)
     }
 }
 
-/// Adds a line to a file.
+/// Appends a line to a file.
 fn keep(path: &Path, line: &[u8]) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     File::options().create(true).append(true).open(path)?.write_all(line)

@@ -1,4 +1,4 @@
-//! A job's folder on this machine.
+//! A job's local working directory.
 
 use crate::access::{at, open_up};
 use serde::Serialize;
@@ -12,23 +12,23 @@ use synod_base::crc32c_append;
 use synod_mapreduce::{Attempt, Plan};
 use synod_s3::client::Place;
 
-/// The folder in the output folder that a job works in.
+/// The working subdirectory of the output directory.
 pub const TEMPORARY: &str = "_temporary";
-/// The file that says that the output is complete.
+/// The file that marks the output as complete.
 pub const SUCCESS: &str = "_SUCCESS";
-/// Where jobs work whose output is in a bucket, if `TMPDIR` does not say. What is there outlives
-/// a restart, and need not fit into memory.
+/// The default working location for jobs with output in a bucket, if `TMPDIR` is unset. It survives
+/// a reboot and is not limited by memory.
 const WORK: &str = "/var/tmp";
 
-/// What the name of a job's folder begins with, if other users write in there.
+/// The name prefix of a working directory that other users write to.
 const OPEN: &str = "job_";
 
-/// Where a job works: its `_temporary`, or a folder in there with a name that nobody guesses.
+/// A job's working directory: `_temporary`, or a subdirectory of it with an unguessable name.
 #[derive(Clone, Debug)]
 pub struct Folder(PathBuf);
 
 impl Folder {
-    /// Of the job with this output: a folder, or a place in a bucket.
+    /// Finds the working directory of the job with this output directory or bucket URL.
     pub fn of(output: &str) -> Folder {
         let folder = Place::read(output).map_or_else(|| output.into(), |place| work_folder(&place));
         let folder = folder.join(TEMPORARY);
@@ -37,41 +37,41 @@ impl Folder {
         Folder(open.unwrap_or(folder))
     }
 
-    /// One in this `_temporary` that workers may write in who run as other users: see
+    /// Picks an unguessable subdirectory of `temporary` for workers that run as other users. See
     /// [`Folder::let_in`].
     pub(crate) fn open(temporary: &Path, id: &str) -> io::Result<Folder> {
         let secret = || getrandom::u64().map_err(|e| io::Error::other(format!("no entropy: {e}")));
         Ok(Folder(temporary.join(format!("{id}-{:016x}{:016x}", secret()?, secret()?))))
     }
 
-    /// Whether other users write in there.
+    /// Returns whether `path` is a working directory shared with other users.
     pub(crate) fn is_open(path: &Path) -> bool {
         path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(OPEN))
     }
 
-    /// This folder.
+    /// Wraps an existing path.
     pub fn at(path: &Path) -> Folder {
         Folder(path.to_owned())
     }
 
-    /// Of this plan.
+    /// Returns a plan's working directory.
     pub fn of_plan(plan: &Plan) -> Folder {
         Folder(plan.folder.clone().into())
     }
 
-    /// Where it is.
+    /// Returns the path.
     pub fn path(&self) -> &Path {
         &self.0
     }
 
-    /// The output that has it.
+    /// Returns the enclosing output directory.
     pub fn output(&self) -> &Path {
         let temporary = self.0.ancestors().find(|path| path.ends_with(TEMPORARY));
         temporary.and_then(Path::parent).unwrap_or(&self.0)
     }
 
-    /// Lets other users of the machines in who know its name, and nobody else: they read what the job
-    /// needs, and write what its tasks leave. It must have a name that nobody guesses.
+    /// Lets other users who know the directory's name read the job's files and write task outputs.
+    /// The name is the only protection, so it must be unguessable.
     pub fn let_in(&self) -> io::Result<()> {
         let open = |path: &Path, mode| {
             fs::set_permissions(path, PermissionsExt::from_mode(mode)).map_err(at(path))
@@ -94,44 +94,44 @@ impl Folder {
             .try_for_each(|path| fs::create_dir_all(&path).map_err(at(&path)))
     }
 
-    /// Files that the job's programs find where they begin.
+    /// Returns the directory of the files shipped to each task.
     pub fn files(&self) -> PathBuf {
         self.0.join("files")
     }
 
-    /// Copies files to where tasks find them, by these names, and notes where they come from.
+    /// Copies files into the job under the given names, and records their sources.
     pub(crate) fn bring(&self, files: &BTreeMap<PathBuf, PathBuf>) -> io::Result<()> {
         for (name, path) in files {
             let to = self.files().join(name);
             to.parent().map_or(Ok(()), fs::create_dir_all)?;
             fs::copy(path, &to)?;
-            // Who writes a script often forgets that.
+            // Script authors often forget the execute bit.
             let mode = fs::metadata(&to)?.permissions().mode();
             fs::set_permissions(&to, PermissionsExt::from_mode(mode | 0o555))?;
         }
         write(&self.0.join("files.json"), files)
     }
 
-    /// Copies them once more: somebody may have corrected one.
+    /// Copies the files again, to pick up any fixes.
     pub fn bring_again(&self) -> io::Result<()> {
         self.bring(&read(&self.0.join("files.json"))?)
     }
 
-    /// What attempts have for the output, each in a folder by its name.
+    /// Returns the directory of uncommitted outputs, with one subdirectory per attempt.
     pub fn parts(&self) -> PathBuf {
         self.0.join("parts")
     }
 
-    /// Where an attempt works. `mark` tells apart what runs twice.
+    /// Returns an attempt's working directory. `mark` distinguishes duplicate runs of one attempt.
     pub fn attempt(&self, attempt: &Attempt, mark: &str) -> PathBuf {
         self.0.join("tries").join(format!("{}.{}{mark}", attempt.task, attempt.number))
     }
 }
 
-/// Where a job works on this machine whose output is in a bucket.
+/// Returns the local directory of a job whose output is in a bucket.
 pub(crate) fn work_folder(output: &Place) -> PathBuf {
     let name = format!("{}/{}", output.bucket, output.key.trim_end_matches('/'));
-    // Two places may look alike in letters that all file systems take.
+    // The checksum separates locations that are identical after sanitizing.
     let sum = crc32c_append(&[name.as_bytes()]);
     let plain = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
     let name: String = name.chars().take(80).map(plain).collect();
@@ -144,7 +144,7 @@ fn work_root() -> PathBuf {
     Path::new(&work.unwrap_or_else(|| WORK.into())).join(format!("synod-mapreduce-{user}"))
 }
 
-/// Makes the folder that has these: nobody else may read in it, or have made it.
+/// Creates the private parent of these directories, and checks that this user owns it.
 pub(crate) fn make_work_root() -> io::Result<()> {
     let root = work_root();
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&root)?;

@@ -11,16 +11,16 @@ use synod_mapreduce::{Cause, Cut, Packing, Piece, Split};
 use synod_s3::client::{Buckets, Place};
 use synod_zstd::Frames;
 
-/// Bytes that are read at once.
+/// The read buffer size.
 const READ: usize = 256 << 10;
-/// Files that are open before they are read: the first bytes of as many objects are on their way.
+/// The number of files opened ahead, so that object downloads overlap.
 const AHEAD: usize = 8;
 
-/// A file that tells how much of it was read.
+/// A reader that reports its progress.
 struct Counted<'a, R> {
     file: R,
     seen: &'a dyn Fn(u64),
-    /// It could not be read, whatever is in it.
+    /// Set on an I/O error, as opposed to a decoding error.
     failed: &'a Cell<bool>,
 }
 
@@ -35,12 +35,12 @@ impl<R: Read> Read for Counted<'_, R> {
     }
 }
 
-/// The bytes of a piece's file from where reading begins, as they are there.
+/// A piece's line extractor, and its raw file positioned at the first byte to read.
 type Opened = (Cut, io::Result<Box<dyn Read>>);
 
-/// Opens a piece's file. An object is on its way then.
+/// Opens a piece's file. For an object, this starts the download.
 fn open(piece: &Piece, buckets: Option<&Buckets>) -> Opened {
-    // What is in a compressed file is one piece, which ends where the content does.
+    // A compressed file is one piece, which extends to the end of the decompressed data.
     let packed = Packing::of(&piece.path).is_some();
     let cut = Cut::new(piece.start, if packed { u64::MAX } else { piece.end });
     let file = || -> io::Result<Box<dyn Read>> {
@@ -58,7 +58,7 @@ fn open(piece: &Piece, buckets: Option<&Buckets>) -> Opened {
     (cut, file)
 }
 
-/// What is in a file: it may be compressed.
+/// Wraps a file in the decompressor that its name calls for.
 fn unpacked<'a>(path: &str, file: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let buffered = |file| BufReader::with_capacity(READ, file);
     Ok(match Packing::of(path) {
@@ -70,13 +70,13 @@ fn unpacked<'a>(path: &str, file: impl Read + 'a) -> io::Result<Box<dyn Read + '
     })
 }
 
-/// What was read and not given out yet.
+/// A reader of pieces, with its buffers.
 struct Pieces<'a> {
-    /// Hears how many bytes of the files were read.
+    /// Called with the number of raw bytes read.
     seen: &'a dyn Fn(u64),
-    /// Each line has its place in its file before it.
+    /// Whether to prefix each line with its file offset.
     offsets: bool,
-    /// Gets the lines.
+    /// Receives the lines.
     to: &'a mut dyn FnMut(&[u8]) -> Result<(), Halt>,
     buffer: Vec<u8>,
     lines: Vec<u8>,
@@ -87,11 +87,11 @@ impl Pieces<'_> {
         let packed = Packing::of(&piece.path).is_some();
         let unread = Cell::new(false);
         let failed = |e: io::Error| {
-            // What is said of an object begins with its name.
+            // Object errors already start with the path.
             let named = e.to_string().starts_with(&piece.path);
             let error = if named { e.to_string() } else { format!("{}: {e}", piece.path) };
             let error = format!("reading {error}");
-            // No other attempt would read it: also what an object was when the job began may be gone.
+            // A retry would fail too. That includes an object overwritten since the job started.
             let kinds = [ErrorKind::NotFound, ErrorKind::PermissionDenied, ErrorKind::InvalidData];
             let is_final = kinds.contains(&e.kind()) || packed && !unread.get();
             Halt::Cause(if is_final { Cause::Final { error } } else { Cause::Other { error } })
@@ -105,7 +105,7 @@ impl Pieces<'_> {
             if count == 0 {
                 cut.finish(&mut self.lines);
             }
-            // Small files are given out together.
+            // Batch the lines of small files.
             if self.lines.len() >= READ / 2 {
                 self.give()?;
             }
@@ -122,8 +122,8 @@ impl Pieces<'_> {
     }
 }
 
-/// Gives all lines of these parts of files to `to`, with LF, in pieces; with `offsets`, each behind its place
-/// in its file and a tab. `seen` hears how many bytes of the files were read.
+/// Streams the lines of `pieces` to `to` in chunks, with LF endings. `offsets` prefixes each line
+/// with its file offset and a tab. `seen` is called with the number of raw bytes read.
 pub fn read(
     pieces: &[Piece],
     offsets: bool,
@@ -140,7 +140,7 @@ pub fn read(
     }
 }
 
-/// How many lines a part of a file has, if it can be read.
+/// Counts the lines in a piece, or returns `None` if it cannot be read.
 pub fn lines_of(piece: &Piece, buckets: Option<&Buckets>) -> Option<u64> {
     let mut lines = 0;
     let mut count = |bytes: &[u8]| {
@@ -151,8 +151,8 @@ pub fn lines_of(piece: &Piece, buckets: Option<&Buckets>) -> Option<u64> {
     Some(lines)
 }
 
-/// In which of its files a line of a split is, and its number there, if the files can be read. What is in
-/// buckets is not read for this.
+/// Maps a split's line number to a file and a line number in that file. Returns `None` if that
+/// needs an unreadable file or an object in a bucket.
 pub fn place_of(split: &Split, line: u64) -> Option<(&Piece, u64)> {
     let mut before = 0;
     for piece in &split.0 {
@@ -167,7 +167,7 @@ pub fn place_of(split: &Split, line: u64) -> Option<(&Piece, u64)> {
     None
 }
 
-/// Reads until the buffer is full or the file over: the first bytes come together.
+/// Reads until the buffer is full or the file ends, so that a BOM is never split.
 fn fill(file: &mut dyn Read, buffer: &mut [u8]) -> io::Result<usize> {
     let mut at = 0;
     while at < buffer.len() {

@@ -1,20 +1,20 @@
-//! Runs the tasks of a MapReduce job: reads files, runs the job's programs, sorts, and writes the
-//! output. What it decides by is `crates/mapreduce`.
+//! Runs the tasks of a MapReduce job: reads input, runs the job's programs, sorts, and writes the
+//! output. The decisions are made in `crates/mapreduce`.
 //!
 //! **Invariants**
-//! - Memory is bounded whatever the input is: what a mapper prints is sorted in a buffer of a
-//!   fixed size and written as runs; a single line has [`LINE_MAX`] bytes at most.
-//! - The output folder gets its parts when all tasks are done, by renaming. Until then there is
-//!   only `_temporary` in it, and that is what a failed job leaves. In a bucket uploads are completed
-//!   in its place.
-//! - What one task writes for another has checksums.
-//! - An attempt leaves what it has under a name of its own. The job takes that of one attempt for each
-//!   task, so that a late one changes nothing.
+//! - Memory is bounded for any input: mapper output is sorted in a fixed-size buffer and spilled as
+//!   runs, and a line has at most [`LINE_MAX`] bytes.
+//! - Parts are renamed into the output directory only when all tasks are done. Until then, and
+//!   after a failure, it contains only `_temporary`. In a bucket, completing multipart uploads
+//!   replaces the rename.
+//! - Intermediate data between tasks is checksummed.
+//! - Each attempt stores its output under a unique name. The job commits one attempt per task, so a
+//!   late attempt changes nothing.
 //!
 //! **Must not know**: the cluster, its jobs, Spark.
 //!
-//! Programs may end before they have read all of their input: the process that runs tasks must
-//! ignore `SIGPIPE`, as Rust does by itself.
+//! Programs may exit before reading all their input, so the process that runs tasks must ignore
+//! `SIGPIPE`, as Rust does by default.
 
 mod access;
 mod batches;

@@ -1,4 +1,4 @@
-//! Runs a job on this machine: some tasks at once, each in a thread.
+//! Runs a job on this machine, with one thread per concurrent task.
 
 use crate::program::Stop;
 use crate::shared::Shared;
@@ -7,30 +7,30 @@ use std::sync::{Condvar, Mutex, PoisonError};
 use synod_mapreduce::{Failure, Plan, TaskId, Tasks, Verdict};
 use synod_s3::client::Buckets;
 
-/// Who hears how a job goes.
+/// An observer of a job's progress.
 pub trait Watch: Sync {
-    /// A program has written a line to its standard error.
+    /// Called for each log line on a program's stderr.
     fn log(&self, task: TaskId, line: &[u8]);
-    /// A task has read so many bytes more.
+    /// Called when a task has read `bytes` more bytes.
     fn read(&self, task: TaskId, bytes: u64);
-    /// A task has ended, or failed.
+    /// Called when an attempt has succeeded or failed.
     fn tasks(&self, tasks: &Tasks, failure: Option<&Failure>);
 }
 
-/// This machine.
+/// The local backend.
 pub struct Local<'a> {
-    /// Tasks that run at once.
+    /// Maximum concurrent tasks.
     pub slots: usize,
-    /// Ends the job.
+    /// Cancels the job.
     pub stop: &'a Stop,
-    /// Hears how it goes.
+    /// The progress observer.
     pub watch: &'a dyn Watch,
-    /// For input and output in buckets.
+    /// The S3 client for input and output in buckets.
     pub buckets: Option<&'a Buckets>,
 }
 
 impl Local<'_> {
-    /// Runs all tasks of a plan. They are done then.
+    /// Runs all tasks of a plan to completion.
     pub fn run(&self, plan: &Plan) -> Result<Tasks, Failure> {
         let tasks = Mutex::new(Tasks::of(plan));
         self.run_all(plan, &tasks);
@@ -56,7 +56,7 @@ impl Local<'_> {
         });
     }
 
-    /// Runs tasks until there are no more.
+    /// Runs attempts until the job ends.
     fn work(&self, site: &Site, tasks: &Mutex<Tasks>, changed: &Condvar) {
         let mut all = tasks.lock().unwrap_or_else(PoisonError::into_inner);
         while all.verdict() == Verdict::Goes {
@@ -67,7 +67,7 @@ impl Local<'_> {
             drop(all);
             let done = site.run(&attempt);
             all = tasks.lock().unwrap_or_else(PoisonError::into_inner);
-            // What was interrupted has not failed.
+            // Do not report an interrupted attempt as a failure.
             let failure = done.as_ref().err().filter(|_| !self.stop.is_stopped()).cloned();
             all.ended(&attempt, done);
             if all.has_failed() {

@@ -1,24 +1,24 @@
-//! Merges sorted parts. Of equal keys those of the earlier part come first, and among them the
-//! earlier line: so the order does not depend on how often anything was written.
+//! A stable k-way merge of sorted parts. Equal keys keep their part and line order, so the result
+//! does not depend on the number of spills.
 
 use crate::runs::{Line, Part, Writer, parts};
 use crate::sorter::first_bytes;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Parts that are read at once: each has a file and two buffers.
+/// The maximum fan-in. Each open part needs a file and two buffers.
 const AT_ONCE: usize = 64;
 
-/// What is wrong with what a map has written.
+/// An error while reading intermediate data.
 #[derive(Debug)]
 pub struct Bad {
-    /// The map's number; `None`: it is a file of the reducer's own.
+    /// The map whose output is bad; `None` for one of the reducer's own files.
     pub map: Option<u32>,
-    /// What is wrong.
+    /// The underlying error.
     pub error: io::Error,
 }
 
-/// A part whose current line waits for its turn.
+/// A merge input, positioned at its current line.
 struct Source {
     part: Part,
     map: Option<u32>,
@@ -35,10 +35,10 @@ impl Source {
     }
 }
 
-/// The lines of some parts, as one sorted part.
+/// A sorted stream of the lines of several parts.
 pub struct Merge {
     sources: Vec<Source>,
-    /// A tournament: at 0 the winner, at each other place who lost there.
+    /// A loser tree: index 0 holds the winner, and every other node the loser of its match.
     tree: Vec<usize>,
     begun: bool,
 }
@@ -51,7 +51,7 @@ impl Merge {
             source.advance()?;
             sources.push(source);
         }
-        // Who has not played yet wins against all, and so goes up to where it is replaced.
+        // The sentinel `usize::MAX` wins every match, so it moves up until real sources replace it.
         let mut merge = Merge { tree: vec![usize::MAX; sources.len()], sources, begun: false };
         for source in (0..merge.sources.len()).rev() {
             merge.play(source);
@@ -59,7 +59,7 @@ impl Merge {
         Ok(merge)
     }
 
-    /// Whether a's line comes before b's.
+    /// Returns whether the line of source `a` sorts before that of `b`.
     fn before(&self, a: usize, b: usize) -> bool {
         let (Some(x), Some(y)) = (self.sources.get(a), self.sources.get(b)) else {
             return a == usize::MAX;
@@ -71,7 +71,7 @@ impl Merge {
         x.first.cmp(&y.first).then_with(keys).is_lt()
     }
 
-    /// Plays a source's new line from its leaf to the top.
+    /// Replays a source's matches from its leaf to the root.
     fn play(&mut self, source: usize) {
         let (mut winner, mut at) = (source, (source + self.sources.len()) / 2);
         while at > 0 {
@@ -83,7 +83,7 @@ impl Merge {
         self.tree[0] = winner;
     }
 
-    /// The next line.
+    /// Returns the next line in order.
     pub fn next_line(&mut self) -> Result<Option<Line<'_>>, Bad> {
         let Some(winner) = self.tree.first().copied() else { return Ok(None) };
         if self.begun {
@@ -96,18 +96,18 @@ impl Merge {
     }
 }
 
-/// What a map has for a reducer.
+/// One partition of a map's output.
 pub struct Sorted {
     /// The file.
     pub path: PathBuf,
-    /// For how many reducers it has parts.
+    /// The number of partitions in the file.
     pub reduces: u32,
-    /// Which of them is meant.
+    /// The partition to read.
     pub part: u32,
 }
 
-/// Merges one reducer's parts of what all maps have written. If there are many, they are merged
-/// in groups first, into files in `folder`.
+/// Merges one reducer's partition of all map outputs. Beyond the maximum fan-in, intermediate
+/// passes write to files in `folder`.
 pub fn merge(maps: &[Sorted], folder: &Path) -> Result<Merge, Bad> {
     let mut all = Groups { open: Vec::new(), files: Vec::new(), folder };
     for (number, of) in (0..).zip(maps) {
@@ -137,7 +137,7 @@ fn own(error: io::Error) -> Bad {
     Bad { map: None, error }
 }
 
-/// Parts that are to be merged, and files with those that are.
+/// One merge pass: the open parts, and the files already merged.
 struct Groups<'a> {
     open: Vec<(Option<u32>, Part)>,
     files: Vec<PathBuf>,
@@ -153,7 +153,7 @@ impl Groups<'_> {
         Ok(())
     }
 
-    /// Merges the open ones into a file of one run with one part.
+    /// Merges the open parts into a file with one run and one partition.
     fn close(&mut self) -> Result<(), Bad> {
         let path = self.folder.join(format!("group-{}", self.files.len()));
         let mut merge = Merge::of(std::mem::take(&mut self.open))?;

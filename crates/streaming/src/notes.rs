@@ -1,5 +1,5 @@
-//! What is kept of a job's tasks, for who asks why it is slow: while it runs in its folder, and
-//! afterwards in the file that says that the output is complete.
+//! Stores task statistics for explaining a slow job: in the working directory while the job runs,
+//! and in `_SUCCESS` afterwards.
 
 use crate::folder::{Folder, SUCCESS};
 use crate::prepare::buckets_for;
@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use synod_mapreduce::{Plan, Report, Summary, TaskId};
 use synod_s3::client::Place;
 
-/// Between two times that it is written.
+/// The minimum interval between writes.
 const WRITE_EVERY: Duration = Duration::from_secs(2);
 const TASKS: &str = "tasks.json";
 
-/// See the file's header.
+/// A writer of a running job's statistics.
 pub struct Notes {
     plan: Plan,
     begun: Instant,
@@ -24,36 +24,36 @@ pub struct Notes {
 }
 
 impl Notes {
-    /// Of a job that begins now.
+    /// Creates the writer for a job that starts now.
     pub fn new(plan: &Plan) -> Notes {
         let path = Folder::of_plan(plan).path().join(TASKS);
         Notes { plan: plan.clone(), begun: Instant::now(), path, written: Mutex::default() }
     }
 
-    /// How long the job has run.
+    /// Returns the job's elapsed time.
     pub fn took(&self) -> Duration {
         self.begun.elapsed()
     }
 
-    /// What is known of these tasks.
+    /// Summarizes the task reports.
     pub fn summary(&self, reports: &BTreeMap<TaskId, Report>) -> Summary {
         Summary::of(&self.plan, reports, self.took().as_millis() as u64)
     }
 
-    /// Writes that, if it was not just now.
+    /// Writes the summary, unless it was written recently.
     pub fn write(&self, reports: &BTreeMap<TaskId, Report>) {
         let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
         if written.is_none_or(|at| at.elapsed() > WRITE_EVERY) {
             *written = Some(Instant::now());
             let bytes = serde_json::to_vec(&self.summary(reports)).unwrap_or_default();
-            // Without it only a question remains open.
+            // Best effort: the file is only for diagnostics.
             let new = self.path.with_extension("new");
             let _ = fs::write(&new, bytes).and_then(|()| fs::rename(new, &self.path));
         }
     }
 }
 
-/// What was kept of the job with this output.
+/// Loads the statistics of the job with this output.
 pub fn summary_of(output: &str) -> Result<Summary, String> {
     let done = match Place::read(output) {
         Some(place) => {

@@ -1,4 +1,4 @@
-//! Takes the place of a job's output, and puts there what its tasks have left.
+//! Claims a job's output location, and commits the tasks' results to it.
 
 use crate::folder::{SUCCESS, TEMPORARY, make_work_root, work_folder};
 use crate::prepare::{Prepared, Refused, Wanted, io_at};
@@ -11,16 +11,16 @@ use std::time::{Duration, Instant};
 use synod_mapreduce::{Failure, Left, Report, Summary, TaskId};
 use synod_s3::client::{Buckets, Pending, Place};
 
-/// A program that this process has just begun to start has the lock of a job that is over, for a moment.
+/// Timeout for the output lock. A just-forked child can briefly hold a finished job's lock.
 const LOCK_WITHIN: Duration = Duration::from_millis(500);
 
-/// Where a job writes.
+/// A claimed output location.
 pub(crate) struct Output {
-    /// The folder on this machine that has its `_temporary`.
+    /// The local directory that contains `_temporary`.
     pub folder: PathBuf,
-    /// Where the parts go, if that is not there.
+    /// The destination of the parts, if it is a bucket.
     pub bucket: Option<Place>,
-    /// Held as long as the job runs, so that no other takes the folder.
+    /// Held while the job runs, to keep other jobs out.
     pub lock: File,
 }
 
@@ -28,7 +28,7 @@ fn exists(place: &dyn std::fmt::Display) -> Refused {
     Refused::Exists(format!("output {place} exists; remove it, or name another folder"))
 }
 
-/// Takes the output's place. One that has only what a failed job left is taken over.
+/// Claims the output location. It may contain only the leftovers of a failed job.
 pub(crate) fn take(wanted: &Wanted, buckets: Option<&Buckets>) -> Result<Output, Refused> {
     let bucket = Place::read(&wanted.output);
     let folder = match &bucket {
@@ -82,7 +82,7 @@ fn failed(e: std::io::Error) -> Refused {
 fn take_bucket(place: &Place, buckets: &Buckets) -> Result<(), Refused> {
     let found = buckets.list(&place.join(""), false).map_err(failed)?;
     let temporary = place.join(&format!("{TEMPORARY}/"));
-    // An empty object with the folder's own name is how some programs make one.
+    // Ignore the empty directory marker object that some tools create.
     let objects = found.objects.iter().any(|object| object.key != place.join("").key);
     if objects || found.folders.iter().any(|folder| *folder != temporary.key) {
         return Err(exists(place));
@@ -90,19 +90,19 @@ fn take_bucket(place: &Place, buckets: &Buckets) -> Result<(), Refused> {
     clear(place, buckets)
 }
 
-/// Removes what a job needs only as long as it runs.
+/// Removes a job's temporary objects and incomplete uploads.
 fn clear(output: &Place, buckets: &Buckets) -> Result<(), Refused> {
     let left = buckets.list(&output.join(&format!("{TEMPORARY}/")), true).map_err(failed)?;
     let keys: Vec<String> = left.objects.into_iter().map(|object| object.key).collect();
     buckets.delete(&output.bucket, &keys).map_err(failed)?;
-    // Uploads that nobody completed cost room. Not every store can list them.
+    // Incomplete uploads use space, but not every store can list them.
     let _ = buckets.abort_all(&output.join(""));
     Ok(())
 }
 
 impl Prepared {
-    /// Puts what the tasks have left into the output, and says there that it is complete, and how they
-    /// went. Gives the output's name.
+    /// Commits the tasks' outputs and writes `_SUCCESS` with the summary. Returns the output's
+    /// name.
     pub fn finish(
         self,
         reports: &BTreeMap<TaskId, Report>,
@@ -138,7 +138,8 @@ impl Prepared {
                 let to = self.output.join(name);
                 let made = to.parent().map_or(Ok(()), fs::create_dir_all);
                 made.and_then(|()| fs::rename(path, &to)).map_err(io_at(&to))?;
-                // What a worker has written is its user's. Only root can have it belong to who asked for it.
+                // A worker's files belong to the worker's user. Only root can transfer them to the
+                // submitter.
                 if fs::symlink_metadata(&to).is_ok_and(|about| about.uid() != own) {
                     let _ = lchown(&to, Some(own), Some(group));
                 }
@@ -147,19 +148,19 @@ impl Prepared {
         Ok(())
     }
 
-    /// Keeps why the job has failed, for who runs that task again, and forgets what its tasks have sent
-    /// to the output's bucket.
+    /// Saves the job's failure for replaying the task, and aborts pending uploads to the output
+    /// bucket.
     pub fn give_up(&self, failure: &Failure) {
-        // Without that a replay only takes longer to find the line.
+        // Best effort: without it, a replay just takes longer to find the line.
         let _ = Shared::at(&self.plan.folder, None).tell(failure.task, true, failure);
         if let (Some(place), Some(buckets)) = (&self.bucket, &self.buckets) {
-            // The next job with this output tries it, too.
+            // Best effort: the next job with this output tries again.
             let _ = buckets.abort_all(&place.join(""));
         }
     }
 }
 
-/// Makes objects of all that was sent.
+/// Completes the tasks' multipart uploads.
 fn complete<'a>(
     left: impl Iterator<Item = &'a Left>,
     place: &Place,

@@ -1,4 +1,4 @@
-//! Makes a plan: finds the input, takes the output's place, and puts the job's files there.
+//! Builds a plan: finds the input, claims the output location, and stages the job's files.
 
 use crate::batches::batches;
 use crate::folder::{Folder, TEMPORARY};
@@ -14,46 +14,46 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use synod_mapreduce::{Bad, Job, Plan, asks_for_file, splits};
 use synod_s3::client::{Account, Buckets, Place};
 
-/// Variables by which programs choose their language, order and time zone.
+/// The variables that set a program's language, collation and time zone.
 const LOCALE: [&str; 6] = ["LANG", "LC_ALL", "LC_COLLATE", "LC_CTYPE", "LC_NUMERIC", "TZ"];
 
-/// So much of a program is read to see what it asks for, bytes.
+/// Maximum bytes of a program scanned for the input file variables.
 const PROGRAM_READ: u64 = 16 << 20;
 
-/// A job with its folders and files.
+/// A job with its input, output and files.
 #[derive(Clone, Debug)]
 pub struct Wanted {
-    /// What is to be done.
+    /// The job spec.
     pub job: Job,
-    /// Files, folders and patterns; also in buckets.
+    /// Files, directories and glob patterns, local or in buckets.
     pub input: Vec<String>,
-    /// Whether folders in these folders are read, too.
+    /// Whether to read subdirectories.
     pub recursive: bool,
-    /// A folder that is not there yet, or `s3://BUCKET/PREFIX`.
+    /// A directory that does not exist yet, or `s3://BUCKET/PREFIX`.
     pub output: String,
-    /// What the programs find where they begin: a path, or `PATH#NAME`.
+    /// Files to ship to each task's working directory: `PATH` or `PATH#NAME`.
     pub files: Vec<String>,
-    /// What relative paths begin at.
+    /// The base directory for relative paths.
     pub base: PathBuf,
-    /// Other machines run its tasks.
+    /// Whether the tasks run on other machines.
     pub elsewhere: bool,
 }
 
-/// Why a job does not begin.
+/// The reason a job cannot start.
 #[derive(Debug)]
 pub enum Refused {
-    /// There is no such input.
+    /// The input is missing or unusable.
     Input(String),
-    /// A setting is wrong.
+    /// A setting is invalid.
     Settings(String),
-    /// There is an output already.
+    /// The output already exists.
     Exists(String),
-    /// Something could not be read or written.
+    /// An I/O error occurred.
     Io(String),
 }
 
 impl Refused {
-    /// The exit code, as Hadoop has it.
+    /// Returns the exit code that Hadoop uses.
     pub fn code(&self) -> i32 {
         match self {
             Refused::Input(_) => 2,
@@ -84,25 +84,25 @@ pub(crate) fn io_at(path: &Path) -> impl Fn(io::Error) -> Refused {
     move |e| Refused::Io(format!("{}: {e}", path.display()))
 }
 
-/// A job that has its output's place.
+/// A job that has claimed its output location.
 #[derive(Debug)]
 pub struct Prepared {
-    /// What is to be done.
+    /// The execution plan.
     pub plan: Plan,
-    /// Where it works on this machine.
+    /// The local working directory.
     pub folder: Folder,
-    /// What its machines share.
+    /// The storage shared by the job's machines.
     pub shared: Shared,
-    /// For input and output in buckets.
+    /// The S3 client for input and output in buckets.
     pub buckets: Option<Buckets>,
-    /// The folder around the one where it works: the output, if that is in no bucket.
+    /// The directory that contains `_temporary`. It is the output, unless that is in a bucket.
     pub(crate) output: PathBuf,
     pub(crate) bucket: Option<Place>,
     _lock: File,
 }
 
-/// A client for buckets, if any of these names something in one. Who asks, and where, is said by the
-/// variables `AWS_*`.
+/// Returns an S3 client if any name is an `s3://` URL. Credentials and endpoint come from the
+/// `AWS_*` variables.
 pub fn buckets_for<'a>(
     names: impl IntoIterator<Item = &'a String>,
 ) -> Result<Option<Buckets>, Refused> {
@@ -113,7 +113,7 @@ pub fn buckets_for<'a>(
     account.and_then(Buckets::open).map(Some).map_err(Refused::Settings)
 }
 
-/// Finds the input and takes the output's place.
+/// Finds the input, claims the output location, and writes the plan.
 pub fn prepare(wanted: &Wanted, version: &str) -> Result<Prepared, Refused> {
     wanted.job.check()?;
     let names = || wanted.input.iter().chain([&wanted.output]);
@@ -168,7 +168,8 @@ pub(crate) fn text(path: &Path) -> Result<String, Refused> {
     text.ok_or_else(|| Refused::Input(format!("{path:?}: a name that is not UTF-8 is not read")))
 }
 
-/// The job's files, and those that its commands name, by the names that its tasks know.
+/// Collects the listed files and those named in the commands, keyed by their names in a task's
+/// directory.
 fn files(wanted: &Wanted) -> Result<BTreeMap<PathBuf, PathBuf>, Refused> {
     let mut named = BTreeMap::new();
     for file in &wanted.files {
@@ -190,7 +191,7 @@ fn files(wanted: &Wanted) -> Result<BTreeMap<PathBuf, PathBuf>, Refused> {
     let commands =
         [("mapper", &job.mapper), ("combiner", &job.combiner), ("reducer", &job.reducer)];
     for (role, command) in commands {
-        // Anything else may be in PATH where the task runs.
+        // Check only `./` paths: other programs may be in `PATH` where the task runs.
         let own =
             command.first().map(Path::new).filter(|word| word.starts_with(".") && is_below(word));
         if let Some(name) = own {
@@ -210,7 +211,7 @@ fn files(wanted: &Wanted) -> Result<BTreeMap<PathBuf, PathBuf>, Refused> {
     Ok(named)
 }
 
-/// Whether the mapper, or one of the job's files, asks which file it reads.
+/// Returns whether the mapper or one of the job's files refers to the input file variables.
 fn asks_its_file<'a>(wanted: &Wanted, files: impl Iterator<Item = &'a PathBuf>) -> bool {
     let words = &wanted.job.mapper;
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -221,13 +222,13 @@ fn asks_its_file<'a>(wanted: &Wanted, files: impl Iterator<Item = &'a PathBuf>) 
     words.iter().any(|word| asks_for_file(word.as_bytes()))
         || files.cloned().chain(installed).chain(named).any(|path| {
             let mut text = Vec::new();
-            // What cannot be read here is no program that runs here.
+            // A file that is unreadable here cannot run here either.
             let read = File::open(path).map(|file| file.take(PROGRAM_READ).read_to_end(&mut text));
             read.is_ok() && asks_for_file(&text)
         })
 }
 
-/// Whether a path stays below where it begins.
+/// Returns whether a path is relative and stays inside its base directory.
 fn is_below(path: &Path) -> bool {
     let plain = |part: Component| matches!(part, Component::Normal(_) | Component::CurDir);
     path.components().all(plain) && path.file_name().is_some()

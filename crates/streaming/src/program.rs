@@ -1,5 +1,4 @@
-//! Runs one program of a job: gives it its input, takes what it prints, and reads its standard
-//! error, each in a thread of its own.
+//! Runs one of a job's programs, with a thread each for its stdin, stdout and stderr.
 
 use crate::feed::{Care, Feed};
 use crate::stderr::{self, Stderr};
@@ -15,39 +14,39 @@ use std::time::{Duration, Instant};
 use synod_keeper::{Program as Running, Reach};
 use synod_mapreduce::{Broken, Cause, Record};
 
-/// What a pipe holds, if the system allows it, bytes.
+/// The requested pipe capacity, bytes.
 pub const PIPE: usize = 1 << 20;
-/// Bytes that are read at once.
+/// The read buffer size.
 const READ: usize = 64 << 10;
-/// How often it is looked whether a program does anything.
+/// Poll interval for the inactivity timeout.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// The system's error for a script without a first line that names its interpreter.
+/// `ENOEXEC`, returned for a script without a shebang line.
 const NO_FORMAT: i32 = 8;
 
-/// Ends all programs at once, and lets no other begin.
+/// A cancellation handle that kills all running programs and prevents new ones.
 #[derive(Default)]
 pub struct Stop {
     stopped: AtomicBool,
     running: Mutex<Vec<Weak<Running>>>,
 }
 
-/// A program that has begun, with its pipes.
+/// A started program with its pipes.
 type Begun = (Arc<Running>, ChildStdin, ChildStdout, ChildStderr);
 
 impl Stop {
-    /// Does it.
+    /// Kills all programs and prevents new ones.
     pub fn stop(&self) {
         let running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         self.stopped.store(true, Ordering::SeqCst);
         running.iter().filter_map(Weak::upgrade).for_each(|program| program.kill());
     }
 
-    /// Whether that was done.
+    /// Returns whether the job was cancelled.
     pub fn is_stopped(&self) -> bool {
         self.stopped.load(Ordering::SeqCst)
     }
 
-    /// Begins a program, unless all is stopped.
+    /// Starts a program, unless the job was cancelled.
     fn spawn(&self, command: &mut Command) -> io::Result<Option<Begun>> {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         if self.is_stopped() {
@@ -62,7 +61,7 @@ impl Stop {
     }
 }
 
-/// When a program last read, wrote or reported anything.
+/// The time a program last read, wrote or reported anything.
 pub struct Activity {
     begun: Instant,
     last_ms: AtomicU64,
@@ -73,7 +72,7 @@ impl Activity {
         Activity { begun: Instant::now(), last_ms: AtomicU64::new(0) }
     }
 
-    /// It did now.
+    /// Records activity now.
     pub fn mark(&self) {
         let now = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.last_ms.store(now, Ordering::Relaxed);
@@ -85,27 +84,27 @@ impl Activity {
     }
 }
 
-/// A program that is to run.
+/// A program to run.
 pub struct Program<'a> {
-    /// mapper, combiner or reducer.
+    /// `mapper`, `combiner` or `reducer`.
     pub role: &'static str,
     /// The program and its arguments.
     pub words: &'a [String],
-    /// Its whole environment.
+    /// The complete environment.
     pub env: &'a BTreeMap<String, String>,
-    /// Where it begins, and is looked for first.
+    /// The working directory, which is searched for the program before `PATH`.
     pub folder: &'a Path,
-    /// If it does nothing for so long, it is ended.
+    /// The inactivity timeout.
     pub quiet: Option<Duration>,
-    /// How it gets its input.
+    /// Instructions for feeding a retry.
     pub care: &'a Care,
 }
 
-/// Why a program is given no more.
+/// The reason feeding a program stopped early.
 pub enum Halt {
-    /// It reads no more.
+    /// The program closed its stdin.
     Closed,
-    /// Its input cannot be made.
+    /// Producing the input failed.
     Cause(Cause),
 }
 
@@ -130,7 +129,7 @@ impl Program<'_> {
     fn spawn(&self, stop: &Stop) -> io::Result<Option<Begun>> {
         let mut command = self.command();
         match stop.spawn(&mut command) {
-            // As shells do, and Hadoop.
+            // Fall back to `/bin/sh`, as shells and Hadoop do.
             Err(e) if e.raw_os_error() == Some(NO_FORMAT) => {
                 let mut shell = Command::new("/bin/sh");
                 shell.arg(command.get_program()).args(command.get_args());
@@ -141,8 +140,8 @@ impl Program<'_> {
         }
     }
 
-    /// Runs it. `feed` writes its input, `take` gets what it prints, `log` the other lines of its
-    /// standard error. Gives what it has counted.
+    /// Runs the program. `feed` writes its stdin, `take` receives its stdout, and `log` receives
+    /// stderr lines other than reporter messages. Returns its counters and stderr tail.
     pub fn run(
         &self,
         stop: &Stop,
@@ -224,7 +223,7 @@ impl Program<'_> {
         Cause::Program(Box::new(Broken { role, command, end, stderr, fed, record }))
     }
 
-    /// Says why it cannot be started, with what people most often have overlooked.
+    /// Builds the error for a failed start, with a hint for the most common mistakes.
     fn not_started(&self, e: &io::Error) -> Cause {
         let name = self.words.first().map_or("", String::as_str);
         let own = self.folder.join(name);
@@ -254,12 +253,12 @@ fn end_of(status: ExitStatus) -> String {
     }
 }
 
-/// The cause of a task that was interrupted.
+/// Returns the cause for an interrupted task.
 pub fn stopped() -> Cause {
     Cause::Other { error: "interrupted".into() }
 }
 
-/// The cause of an error of the system.
+/// Wraps an I/O error as a retryable cause.
 pub fn other(what: &str, e: &io::Error) -> Cause {
     Cause::Other { error: format!("{what}: {e}") }
 }

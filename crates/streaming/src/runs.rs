@@ -1,12 +1,15 @@
-//! Files with sorted lines: each has runs, a run has a part for each reducer, and a part has
-//! frames, which are packed and have a checksum.
+//! The file format for sorted intermediate data. A file holds runs, a run holds one part per
+//! reducer, and a part holds compressed, checksummed frames. All numbers are little-endian.
 //!
-//! frame: its size, the packed size and CRC-32C of these two and of the packed bytes, each of
-//! 32 bits, then the packed bytes: LZ4's block format. In it, for each line: the length of what it is
-//! sorted by, twice, and one more if that is no part of the line but stands before it; the length of
-//! all; both as varints; then the line with its LF. At the end of the file stand the places
-//! of all parts, 64 bits each, and behind them their CRC-32C, how many runs and reducers there are,
-//! and [`MAGIC`]. All numbers are little-endian.
+//! A frame has three 32-bit fields (uncompressed size, compressed size, and the CRC-32C of both
+//! sizes and the payload), then the payload in LZ4 block format.
+//!
+//! Each record in a frame starts with two varints. The first is twice the sort key's length, plus 1
+//! if the key is stored before the line instead of being its prefix. The second is the total
+//! length. The bytes follow, including the line's LF.
+//!
+//! The file ends with the 64-bit offsets of all parts, their CRC-32C, the run count, the reducer
+//! count, and [`MAGIC`].
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -15,67 +18,67 @@ use std::path::Path;
 use std::sync::Arc;
 use synod_base::crc32c_append;
 
-/// The longest line that a mapper may print, bytes.
+/// The maximum length of a mapper's output line, bytes.
 pub const LINE_MAX: usize = 16 << 20;
-/// A frame is closed when it has so many bytes.
+/// A frame is flushed at this size.
 const FRAME: usize = 64 << 10;
-/// The lengths before a line have no more bytes.
+/// The maximum size of a record's two varints.
 const LENGTHS_MAX: usize = 10;
-/// What a line is sorted by may stand before it, and have two bytes for one of its own.
+/// Allows for a separate sort key, whose escaping can double its size.
 const FRAME_MAX: usize = FRAME + 4 * LINE_MAX + LENGTHS_MAX;
 const HEAD: usize = 12;
 const FOOT: usize = 16;
 const MAGIC: u32 = 0x6e75_7253;
 
-/// A line with its LF, and what it is sorted by.
+/// A line, including its LF, with its sort key.
 #[derive(Clone, Copy)]
 pub struct Line<'a> {
-    /// All of it.
+    /// The whole record.
     pub bytes: &'a [u8],
-    /// So many of these bytes it is sorted by.
+    /// The length of the sort key at the start of `bytes`.
     pub rank: usize,
-    /// They are no part of the line, which follows.
+    /// Whether the sort key precedes the line instead of being its prefix.
     pub apart: bool,
 }
 
 impl<'a> Line<'a> {
-    /// What it is sorted by.
+    /// Returns the sort key.
     pub fn rank(&self) -> &'a [u8] {
         &self.bytes[..self.rank]
     }
 
-    /// The line.
+    /// Returns the line.
     pub fn text(&self) -> &'a [u8] {
         &self.bytes[if self.apart { self.rank } else { 0 }..]
     }
 }
 
-/// Writes such a file, line by line.
+/// Writes a run file line by line.
 pub struct Writer {
     file: BufWriter<File>,
     at: u64,
     frame: Vec<u8>,
     packed: Vec<u8>,
     reduces: u32,
-    /// Where each part begins: a run has one more, where its last part ends.
+    /// The start offset of each part, plus one end offset per run.
     places: Vec<u64>,
     runs: u32,
 }
 
 impl Writer {
-    /// Of a new file.
+    /// Creates a file with `reduces` parts per run.
     pub fn create(path: &Path, reduces: u32) -> io::Result<Writer> {
         let file = BufWriter::with_capacity(256 << 10, File::create(path)?);
         let (frame, packed, places) = (Vec::new(), Vec::new(), Vec::new());
         Ok(Writer { file, at: 0, frame, packed, reduces, places, runs: 0 })
     }
 
-    /// Where the next part's number stands in a run.
+    /// Returns the number of the next part to start in the current run.
     fn part(&self) -> u32 {
         (self.places.len() - self.runs as usize * (self.reduces as usize + 1)) as u32
     }
 
-    /// Adds a line. Those of a run come in order.
+    /// Appends a line. The lines of a run must arrive in order.
     pub fn put(&mut self, part: u32, line: Line) -> io::Result<()> {
         if self.part() <= part {
             self.begin(part)?;
@@ -87,7 +90,7 @@ impl Writer {
         if self.frame.len() >= FRAME { self.flush() } else { Ok(()) }
     }
 
-    /// The parts up to this one begin here.
+    /// Starts all parts up to and including `part` at the current offset.
     fn begin(&mut self, part: u32) -> io::Result<()> {
         self.flush()?;
         while self.part() <= part {
@@ -96,7 +99,7 @@ impl Writer {
         Ok(())
     }
 
-    /// A run is complete.
+    /// Ends the current run.
     pub fn end_run(&mut self) -> io::Result<()> {
         self.begin(self.reduces)?;
         self.runs += 1;
@@ -119,7 +122,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Ends the file; how many bytes it has.
+    /// Writes the footer and returns the file size.
     pub fn finish(mut self) -> io::Result<u64> {
         let end = end_of(&self.places, self.runs, self.reduces);
         self.file.write_all(&end)?;
@@ -128,7 +131,7 @@ impl Writer {
     }
 }
 
-/// What a file ends with.
+/// Encodes the index and footer.
 fn end_of(places: &[u64], runs: u32, reduces: u32) -> Vec<u8> {
     let mut end: Vec<u8> = places.iter().flat_map(|at| at.to_le_bytes()).collect();
     let foot = [crc32c_append(&[&end]), runs, reduces, MAGIC];
@@ -144,15 +147,15 @@ fn number(bytes: &[u8]) -> u32 {
     bytes.try_into().map_or(0, u32::from_le_bytes)
 }
 
-/// Where a file has which part.
+/// A run file's index of parts.
 pub struct Places {
     runs: u32,
-    /// Where each part begins, run by run; a run has one more, where its last part ends.
+    /// The start offset of each part, run by run, plus one end offset per run.
     at: Vec<u64>,
 }
 
 impl Places {
-    /// Of a file of this size. `read` fills a buffer from a byte on.
+    /// Reads the index of a file of `size` bytes. `read` fills a buffer from an offset.
     pub fn read(
         size: u64,
         reduces: u32,
@@ -175,14 +178,14 @@ impl Places {
         Ok(Places { runs, at: at.collect() })
     }
 
-    /// Where each run has a part: the first byte, and the one behind the last.
+    /// Returns a part's half-open byte range in each run.
     pub fn of(&self, part: u32) -> Vec<(u64, u64)> {
         let wide = self.at.len() / self.runs.max(1) as usize;
         let run = |places: &[u64]| (places[part as usize], places[part as usize + 1]);
         self.at.chunks_exact(wide.max(1)).map(run).collect()
     }
 
-    /// What must follow these bytes of a part, so that they are a file of one reducer.
+    /// Returns the footer that turns a part's concatenated ranges into a single-reducer file.
     pub fn end_of(&self, part: u32) -> Vec<u8> {
         let mut at = 0;
         let places = self.of(part).into_iter().flat_map(|(from, to)| {
@@ -194,7 +197,7 @@ impl Places {
     }
 }
 
-/// The parts of a file that are for one reducer, one of each run.
+/// Opens one reducer's nonempty parts, one per run.
 pub fn parts(path: &Path, reduces: u32, part: u32) -> io::Result<Vec<Part>> {
     let file = Arc::new(File::open(path)?);
     let read = |buffer: &mut [u8], at| file.read_exact_at(buffer, at);
@@ -213,16 +216,16 @@ pub struct Part {
     end: u64,
     frame: Vec<u8>,
     packed: Vec<u8>,
-    /// Where in the frame the next line's lengths stand.
+    /// The frame offset of the next record.
     next: usize,
-    /// Where this line begins.
+    /// The frame offset of the current line.
     line: usize,
     rank: usize,
     apart: bool,
 }
 
 impl Part {
-    /// Goes on to the next line; false: there is none.
+    /// Advances to the next line. Returns `false` at the end.
     pub fn advance(&mut self) -> io::Result<bool> {
         if self.next == self.frame.len() {
             if self.at >= self.end {
@@ -276,7 +279,7 @@ impl Part {
         Ok(())
     }
 
-    /// This line.
+    /// Returns the current line.
     pub fn line(&self) -> Line<'_> {
         let bytes = &self.frame[self.line..self.next];
         Line { bytes, rank: self.rank, apart: self.apart }

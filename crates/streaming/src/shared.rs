@@ -1,6 +1,5 @@
-//! What the machines of a job share: its plan and files, what became of its tasks, and the sorted
-//! lines that maps have for the reducers. It is in the job's folder; or beside the output in its
-//! bucket, if there is no folder that all see.
+//! Storage shared by a job's machines: the plan, the job's files, task outcomes and map outputs. It
+//! lives in the working directory, or in the output bucket if there is no shared file system.
 
 use crate::access::{at, open_up, take_to};
 use crate::folder::Folder;
@@ -17,29 +16,29 @@ use std::sync::{Mutex, PoisonError};
 use synod_mapreduce::{Attempt, Plan, TaskId};
 use synod_s3::client::{Buckets, Place};
 
-/// Parts of maps that are fetched at once.
+/// Maximum concurrent fetches of map output.
 const FETCHED_AT_ONCE: usize = 4;
 
-/// See the file's header.
+/// The location of a job's shared storage.
 #[derive(Clone, Debug)]
 pub enum Shared {
-    /// This folder.
+    /// A directory.
     Folder(PathBuf),
-    /// What is below this place.
+    /// A prefix in a bucket.
     Bucket(Buckets, Place),
 }
 
-/// Attempts that begin together.
+/// A batch of attempts that start together.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Round {
-    /// Each is a task of one job of the scheduler.
+    /// The attempts, each run as a task of one scheduler job.
     pub attempts: Vec<Attempt>,
-    /// By which names the maps have left their lines, if these are reducers.
+    /// The names of the map outputs, if the attempts are reducers.
     pub maps: Vec<String>,
 }
 
 impl Shared {
-    /// What this names: a folder, or a place in a bucket.
+    /// Opens the storage at a directory path or bucket URL.
     pub fn at(path: &str, buckets: Option<&Buckets>) -> Shared {
         match (Place::read(path), buckets) {
             (Some(place), Some(buckets)) => Shared::Bucket(buckets.clone(), place),
@@ -47,7 +46,7 @@ impl Shared {
         }
     }
 
-    /// Of this job.
+    /// Opens a plan's shared storage.
     pub fn of(plan: &Plan, buckets: Option<&Buckets>) -> Shared {
         Shared::at(plan.shared.as_ref().unwrap_or(&plan.folder), buckets)
     }
@@ -66,7 +65,7 @@ impl Shared {
         Ok(serde_json::from_slice(&self.read_bytes(name)?)?)
     }
 
-    /// Writes it whole or not at all.
+    /// Writes a JSON file atomically.
     fn write<T: Serialize>(&self, name: &str, what: &T) -> io::Result<()> {
         let bytes = serde_json::to_vec(what)?;
         match self {
@@ -83,32 +82,32 @@ impl Shared {
         }
     }
 
-    /// Keeps the plan for the tasks.
+    /// Stores the plan for the tasks.
     pub fn write_plan(&self, plan: &Plan) -> io::Result<()> {
         self.write("plan.json", plan)
     }
 
-    /// The plan of the job that runs, or that has failed.
+    /// Reads the plan of a running or failed job.
     pub fn read_plan(&self) -> io::Result<Plan> {
         self.read("plan.json")
     }
 
-    /// Keeps attempts that begin together, for the nodes that run them.
+    /// Stores a round for the nodes that run it.
     pub fn write_round(&self, number: u32, round: &Round) -> io::Result<()> {
         self.write(&format!("round-{number}.json"), round)
     }
 
-    /// These attempts.
+    /// Reads a round.
     pub fn read_round(&self, number: u32) -> io::Result<Round> {
         self.read(&format!("round-{number}.json"))
     }
 
-    /// Writes what became of a task, for who started it.
+    /// Stores a task's outcome for the coordinator.
     pub fn tell<T: Serialize>(&self, task: TaskId, failed: bool, what: &T) -> io::Result<()> {
         self.write(&told(task, failed), what)
     }
 
-    /// Reads that, and removes it: the task may run again.
+    /// Reads and removes a task's outcome, since the task may run again.
     pub fn hear<T: DeserializeOwned>(&self, task: TaskId, failed: bool) -> io::Result<T> {
         let (name, what) = (told(task, failed), self.look(task, failed)?);
         match self {
@@ -120,12 +119,12 @@ impl Shared {
         Ok(what)
     }
 
-    /// Reads that.
+    /// Reads a task's outcome without removing it.
     pub fn look<T: DeserializeOwned>(&self, task: TaskId, failed: bool) -> io::Result<T> {
         self.read(&told(task, failed))
     }
 
-    /// Tasks of which something is written.
+    /// Lists the tasks with a stored outcome.
     pub fn told(&self, failed: bool) -> io::Result<Vec<TaskId>> {
         let inner = folder_of(failed);
         let names: Vec<String> = match self {
@@ -142,7 +141,7 @@ impl Shared {
         Ok(names.iter().filter_map(task).collect())
     }
 
-    /// Puts the job's files there. In its folder they are already.
+    /// Uploads the job's files to the bucket. A shared directory has them already.
     pub(crate) fn bring(&self, files: &Path) -> io::Result<()> {
         let Shared::Bucket(buckets, place) = self else { return Ok(()) };
         for (name, path) in below(files)? {
@@ -151,7 +150,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Makes a folder on this machine for a task, with the job's files in it.
+    /// Creates a task's local working directory and populates it with the job's files.
     pub fn fetch(&self, folder: &Folder) -> io::Result<()> {
         folder.make()?;
         let (buckets, place) = match self {
@@ -169,7 +168,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Keeps a map's sorted lines under this name.
+    /// Stores a map's sorted output under `name`.
     pub(crate) fn keep(&self, name: &str, sorted: &Path) -> io::Result<()> {
         match self {
             Shared::Folder(_) => self.take("maps", name, sorted),
@@ -182,7 +181,7 @@ impl Shared {
         }
     }
 
-    /// Keeps what an attempt has for the output under this name, if that is in a folder.
+    /// Stores an attempt's final output under `name`. Requires a shared directory.
     pub(crate) fn keep_part(&self, name: &str, output: &Path) -> io::Result<()> {
         self.take("parts", name, output)
     }
@@ -197,7 +196,8 @@ impl Shared {
         take_to(what, &folder.join(inner).join(name))
     }
 
-    /// What these maps have for a reducer. What is in a bucket is brought into `folder`.
+    /// Returns one reducer's partition of each map output. Outputs in a bucket are downloaded to
+    /// `folder`.
     pub(crate) fn sorted(
         &self,
         maps: &[String],
@@ -239,7 +239,7 @@ impl Shared {
         }
     }
 
-    /// By which names maps have left their lines, as far as they have: the latest of each.
+    /// Returns the name of each map's latest stored output, or the bare task ID if it has none.
     pub fn latest(&self, maps: u32) -> io::Result<Vec<String>> {
         let mut names: Vec<String> = match self {
             Shared::Folder(folder) => {
@@ -264,7 +264,7 @@ impl Shared {
     }
 }
 
-/// Has the files of one folder in another, too.
+/// Symlinks every entry of `from` into `to`.
 pub(crate) fn link(from: &Path, to: &Path) -> io::Result<()> {
     for file in fs::read_dir(from).map_err(at(from))? {
         let file = file.map_err(at(from))?;
@@ -282,13 +282,13 @@ fn told(task: TaskId, failed: bool) -> String {
     format!("{}/{task}.json", folder_of(failed))
 }
 
-/// All files below a folder: their names from there on, and where they are.
+/// Lists all files under a directory, as relative name and full path.
 pub(crate) fn below(folder: &Path) -> io::Result<Vec<(String, PathBuf)>> {
     let mut all = Vec::new();
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
         let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
-        // A link may lead to somebody else's files.
+        // Do not follow symlinks, which may point to another user's files.
         match entry.file_type()?.is_dir() {
             true => {
                 let inner = below(&path)?.into_iter();
@@ -301,7 +301,7 @@ pub(crate) fn below(folder: &Path) -> io::Result<Vec<(String, PathBuf)>> {
     Ok(all)
 }
 
-/// Brings one reducer's part of a map's lines into a file of its own.
+/// Downloads one reducer's partition of a map output into a standalone run file.
 fn bring(
     buckets: &Buckets,
     from: &Place,
@@ -316,7 +316,7 @@ fn bring(
     };
     let places = Places::read(object.bytes, reduces, &read)?;
     let mut file = BufWriter::with_capacity(256 << 10, File::create(to)?);
-    // Where nothing is for others in between, runs are read in one go.
+    // Coalesce adjacent ranges into one request.
     let mut ranges: Vec<(u64, u64)> = Vec::new();
     for (begin, end) in places.of(part).into_iter().filter(|(begin, end)| begin < end) {
         match ranges.last_mut().filter(|last| last.1 == begin) {

@@ -1,4 +1,4 @@
-//! Where lines go that a program prints: into a part of the output, or sorted to the reducers.
+//! Destinations for a program's stdout: an output part file, or the sorter that feeds the reducers.
 
 use crate::access::at;
 use crate::program::other;
@@ -9,22 +9,22 @@ use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use synod_mapreduce::{Cause, Job, Keys, Lines, Report, Tabs, Times};
 
-/// A combiner's input is handed to it in pieces of so many bytes.
+/// The chunk size for a combiner's input.
 const PIECE: usize = 64 << 10;
 
-/// A part of the output, as it is written.
+/// A writer of one output part file.
 pub struct Part {
     path: PathBuf,
     file: BufWriter<File>,
     tabs: Tabs,
-    /// Keys that end elsewhere than at the first tab: there a tab is put.
+    /// Set for a custom key format, where a tab must be inserted after the key.
     keys: Option<(Keys, Lines)>,
     lines: Vec<u8>,
     report: Report,
 }
 
 impl Part {
-    /// A new one, for lines with these keys.
+    /// Creates a part file for lines with the given key format.
     pub fn create(path: &Path, keys: Option<&Keys>) -> io::Result<Part> {
         let file = File::create(path).map_err(at(path))?;
         let (file, path) = (BufWriter::with_capacity(256 << 10, file), path.to_owned());
@@ -34,7 +34,7 @@ impl Part {
         Ok(Part { path, file, tabs, keys, lines, report })
     }
 
-    /// Takes what a program prints.
+    /// Formats and writes a chunk of program output.
     pub fn take(&mut self, bytes: &[u8]) -> io::Result<()> {
         let mut lines = std::mem::take(&mut self.lines);
         match &mut self.keys {
@@ -52,14 +52,14 @@ impl Part {
         put
     }
 
-    /// Takes lines that are as the output has them.
+    /// Writes lines that are already formatted.
     pub fn put(&mut self, lines: &[u8]) -> io::Result<()> {
         self.report.written += lines.len() as u64;
         self.report.lines += memchr::memchr_iter(b'\n', lines).count() as u64;
         self.file.write_all(lines).map_err(at(&self.path))
     }
 
-    /// Ends it.
+    /// Flushes the file and returns its statistics.
     pub fn finish(mut self) -> io::Result<Report> {
         let mut rest = Vec::new();
         self.tabs.finish(&mut rest);
@@ -79,15 +79,15 @@ fn write(keys: &Keys, line: &[u8], out: &mut Vec<u8>) {
     [key, b"\t", value, b"\n"].iter().for_each(|piece| out.extend_from_slice(piece));
 }
 
-/// Gives out a combiner's input, in pieces, until it is told that no more is wanted.
+/// Streams a combiner's input in chunks until the callback returns `false`.
 pub type Waiting<'a> = &'a (dyn Fn(&mut dyn FnMut(&[u8]) -> bool) + Sync);
-/// Takes what a program prints.
+/// Receives a program's stdout.
 pub type Take<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), Cause>;
 /// Runs the combiner on its input.
 pub type Combine<'a> = &'a dyn Fn(Waiting, Take) -> Result<(), Cause>;
 
-/// Sorts what a mapper prints. With a combiner, lines wait in a buffer of their own: when it is
-/// full the combiner gets them, and what it prints is sorted instead.
+/// Sorts a mapper's output. With a combiner, lines collect in a separate buffer; whenever it fills,
+/// the combiner processes it and the combiner's output is sorted instead.
 pub struct Sorted<'a> {
     sorter: Sorter,
     lines: Lines,
@@ -98,7 +98,7 @@ fn sorting(e: io::Error) -> Cause {
     other("sorting", &e)
 }
 
-/// Adds the lines that end in these bytes.
+/// Passes each completed line to `to`, enforcing the line length limit.
 fn add(
     lines: &mut Lines,
     bytes: &[u8],
@@ -114,7 +114,7 @@ fn add(
 }
 
 impl<'a> Sorted<'a> {
-    /// Writes into this file, and uses about `memory` bytes.
+    /// Creates a sorter that writes to `path` and uses about `memory` bytes.
     pub fn new(
         path: &Path,
         job: &Job,
@@ -127,13 +127,13 @@ impl<'a> Sorted<'a> {
         Ok(Sorted { sorter, lines: Lines::default(), combine })
     }
 
-    /// Takes what the mapper prints.
+    /// Consumes a chunk of mapper output.
     pub fn take(&mut self, bytes: &[u8]) -> Result<(), Cause> {
         let (sorter, combine) = (&mut self.sorter, &mut self.combine);
         add(&mut self.lines, bytes, "mapper", &mut |line| put(sorter, combine, line))
     }
 
-    /// Ends the file.
+    /// Flushes the remaining lines and finishes the file.
     pub fn finish(mut self) -> Result<Report, Cause> {
         if let Some(line) = self.lines.last_line() {
             put(&mut self.sorter, &mut self.combine, line)?;
@@ -163,7 +163,7 @@ fn put(
     Ok(())
 }
 
-/// Has the combiner put together what waits for it.
+/// Runs the combiner on the buffered lines and adds its output to the sorter.
 fn combined(sorter: &mut Sorter, buffer: &mut Buffer, combine: Combine) -> Result<(), Cause> {
     buffer.sort();
     let waiting = &*buffer;

@@ -1,5 +1,5 @@
-//! Sorts what a mapper prints, in a part for each reducer, with bounded memory: when the buffer is
-//! full it is sorted and written as a run.
+//! External sort of a mapper's output, partitioned by reducer. A full buffer is sorted and spilled
+//! as a run, which bounds memory.
 
 use crate::access::at;
 use crate::runs::{LINE_MAX, Line, Writer};
@@ -7,20 +7,20 @@ use std::io;
 use std::path::{Path, PathBuf};
 use synod_mapreduce::{Job, Keys};
 
-/// Before a line in the buffer: the lengths of what it is sorted by, and of all of it.
+/// The size of a buffered line's header: sort key length and total length.
 const LENGTHS: usize = 8;
 
-/// A line in the buffer, by what it is sorted by.
+/// The sort index entry of a buffered line.
 #[derive(Clone, Copy)]
 struct Entry {
-    /// The first bytes of what it is sorted by: they nearly always decide.
+    /// The sort key's first bytes, which decide almost all comparisons.
     first: u64,
     part: u32,
-    /// Where it is in the buffer. Of equal keys the earlier line is first.
+    /// The offset in the buffer. It breaks ties, making the sort stable.
     at: u32,
 }
 
-/// The first eight bytes of a key, in an order like its own.
+/// Packs a key's first eight bytes into an integer that preserves their order.
 pub fn first_bytes(key: &[u8]) -> u64 {
     match key.first_chunk::<8>() {
         Some(first) => u64::from_be_bytes(*first),
@@ -28,7 +28,7 @@ pub fn first_bytes(key: &[u8]) -> u64 {
     }
 }
 
-/// Lines in memory.
+/// An in-memory sort buffer.
 pub struct Buffer {
     bytes: Vec<u8>,
     index: Vec<Entry>,
@@ -38,28 +38,28 @@ pub struct Buffer {
 }
 
 impl Buffer {
-    /// For about so many bytes.
+    /// Creates a buffer of about `memory` bytes.
     pub fn new(job: &Job, memory: u64) -> Buffer {
-        // Places in the buffer have 32 bits; the last line may be one of the longest.
+        // Offsets have 32 bits, and must leave room for a last line of maximum length.
         let most = (u32::MAX as usize) - 8 * LINE_MAX;
         let limit = usize::try_from(memory).unwrap_or(most).min(most);
         let (reduces, keys) = (job.reduces, job.keys.clone());
         Buffer { bytes: Vec::new(), index: Vec::new(), limit, reduces, keys }
     }
 
-    /// Whether a line of this length has no room any more.
+    /// Returns whether `line` no longer fits.
     pub fn is_full_for(&self, line: &[u8]) -> bool {
         let used = self.bytes.len() + self.index.len() * size_of::<Entry>();
         used + line.len() + LENGTHS > self.limit && !self.index.is_empty()
     }
 
-    /// Whether there is nothing in it.
+    /// Returns whether the buffer is empty.
     pub fn is_empty(&self) -> bool {
         self.index.is_empty()
     }
 
-    /// Adds a line without its end. It has a tab between key and value then, also if it had none.
-    /// How many bytes it has.
+    /// Adds a line given without its terminator, and returns its stored length. The stored line
+    /// always has a tab between key and value.
     pub fn add(&mut self, line: &[u8]) -> usize {
         self.add_pair(self.keys.cut(line))
     }
@@ -83,7 +83,7 @@ impl Buffer {
         self.bytes.len() - text
     }
 
-    /// The line that begins here.
+    /// Returns the line at a buffer offset.
     fn line(&self, at: u32) -> Line<'_> {
         let from = at as usize + LENGTHS;
         let number = |at: usize| self.bytes[at..at + 4].try_into().map_or(0, u32::from_le_bytes);
@@ -91,7 +91,7 @@ impl Buffer {
         Line { bytes: &self.bytes[from..from + all], rank, apart: !self.keys.order.is_empty() }
     }
 
-    /// Sorts them by part, key and place.
+    /// Sorts by partition, key and insertion order.
     pub fn sort(&mut self) {
         let mut index = std::mem::take(&mut self.index);
         let rank = |entry: &Entry| self.line(entry.at).rank();
@@ -104,45 +104,45 @@ impl Buffer {
         self.index = index;
     }
 
-    /// The lines as they are sorted, each with its part.
+    /// Iterates over the lines in index order, each with its partition.
     pub fn lines(&self) -> impl Iterator<Item = (u32, Line<'_>)> {
         self.index.iter().map(|entry| (entry.part, self.line(entry.at)))
     }
 
-    /// Forgets them.
+    /// Empties the buffer.
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.index.clear();
     }
 }
 
-/// Sorted lines in the making.
+/// A sort buffer that spills to a run file.
 pub struct Sorter {
     buffer: Buffer,
     writer: Writer,
     path: PathBuf,
-    /// How often its buffer was full, or the last of it was written.
+    /// The number of runs written.
     pub runs: u32,
-    /// Lines that it got.
+    /// Lines added.
     pub lines: u64,
-    /// Bytes of them.
+    /// Bytes added.
     pub bytes: u64,
 }
 
 impl Sorter {
-    /// Writes into this file, and uses about `memory` bytes.
+    /// Creates a sorter that writes to `path` and uses about `memory` bytes.
     pub fn new(path: &Path, job: &Job, memory: u64) -> io::Result<Sorter> {
         let writer = Writer::create(path, job.reduces).map_err(at(path))?;
         let (buffer, path) = (Buffer::new(job, memory), path.to_owned());
         Ok(Sorter { buffer, writer, path, runs: 0, lines: 0, bytes: 0 })
     }
 
-    /// Adds a line without its end.
+    /// Adds a line given without its terminator.
     pub fn add(&mut self, line: &[u8]) -> io::Result<()> {
         self.add_pair(line, self.buffer.keys.cut(line))
     }
 
-    /// The same for a line that the combiner has printed.
+    /// Adds a line of combiner output.
     pub fn add_combined(&mut self, line: &[u8]) -> io::Result<()> {
         self.add_pair(line, self.buffer.keys.cut_combined(line))
     }
@@ -170,7 +170,7 @@ impl Sorter {
         self.writer.end_run()
     }
 
-    /// Writes the rest; how many runs the file has.
+    /// Spills the remaining lines and returns the number of runs.
     pub fn finish(mut self) -> io::Result<u32> {
         if !self.buffer.is_empty() {
             self.spill()?;

@@ -1,4 +1,4 @@
-//! Finds the input: files and objects, by their names, folders and patterns.
+//! Resolves input paths, directories and glob patterns to files and objects.
 
 use crate::prepare::{Refused, Wanted, io_at, text};
 use glob::{MatchOptions, Pattern};
@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use synod_mapreduce::{Packing, Source};
 use synod_s3::client::{Buckets, Found, Listing, Place};
 
-/// What begins a pattern in a name.
+/// The glob metacharacters.
 const SPECIAL: [char; 3] = ['*', '?', '['];
 
-/// All files of the input, in the order in which they are read.
+/// Lists all input files in reading order.
 pub fn sources(wanted: &Wanted, buckets: Option<&Buckets>) -> Result<Vec<Source>, Refused> {
     let (mut all, mut folder) = (Vec::new(), Parent::default());
     for pattern in &wanted.input {
@@ -28,7 +28,7 @@ pub fn sources(wanted: &Wanted, buckets: Option<&Buckets>) -> Result<Vec<Source>
             continue;
         }
         let path = wanted.base.join(pattern);
-        // What is there by this very name is no pattern.
+        // An existing path is taken literally, not as a pattern.
         let found = if path.exists() { vec![path] } else { matches(&path, pattern)? };
         let mut files = Vec::new();
         for path in found {
@@ -45,7 +45,7 @@ pub fn sources(wanted: &Wanted, buckets: Option<&Buckets>) -> Result<Vec<Source>
     Ok(all)
 }
 
-/// Hadoop's rule: such files are an earlier job's marks, or somebody's own.
+/// Applies Hadoop's rule for hidden files, which excludes markers such as `_SUCCESS` and dotfiles.
 fn is_hidden(name: &str) -> bool {
     name.starts_with(['_', '.'])
 }
@@ -79,7 +79,7 @@ fn folder_inside(folder: &dyn std::fmt::Display) -> Refused {
     ))
 }
 
-/// The files of a folder, by their names.
+/// Lists a directory's files, sorted by name.
 fn list(folder: &Path, recursive: bool, files: &mut Vec<PathBuf>) -> Result<(), Refused> {
     let mut paths = Vec::new();
     for entry in fs::read_dir(folder).map_err(io_at(folder))? {
@@ -97,7 +97,7 @@ fn list(folder: &Path, recursive: bool, files: &mut Vec<PathBuf>) -> Result<(), 
     Ok(())
 }
 
-/// The folder of the file before, and what it is without links: thousands of files may be in one.
+/// Caches the canonical path of the previous file's directory, which may hold thousands of files.
 #[derive(Default)]
 struct Parent {
     path: PathBuf,
@@ -128,7 +128,7 @@ impl Parent {
     }
 }
 
-/// Refuses what is compressed in a way that is not read.
+/// Rejects files in an unsupported compression format.
 fn readable(path: String) -> Result<String, Refused> {
     if Packing::of(&path) == Some(Packing::Unknown) {
         let why = "it is compressed, and only .gz, .bz2 and .zst are read; unpack it first";
@@ -137,7 +137,7 @@ fn readable(path: String) -> Result<String, Refused> {
     Ok(path)
 }
 
-/// Looks for objects in a bucket. What stands before a slash in their keys is their folder.
+/// Finds objects in a bucket, treating slashes in keys as directory separators.
 struct Below<'a> {
     buckets: &'a Buckets,
     bucket: &'a str,
@@ -149,12 +149,12 @@ impl Below<'_> {
         Place { bucket: self.bucket.to_owned(), key: key.to_owned() }
     }
 
-    /// What is directly in a folder and begins so, without what is hidden.
+    /// Lists a directory's non-hidden direct entries that start with `begin`.
     fn look(&self, folder: &str, begin: &str) -> Result<Listing, Refused> {
         let place = self.place(&format!("{folder}{begin}"));
         let mut found = self.buckets.list(&place, false).map_err(|e| Refused::Io(e.to_string()))?;
         let own = |key: &str| {
-            // An empty object with the folder's own name is how some programs make one.
+            // Ignore the empty directory marker object that some tools create.
             let name = key[folder.len()..].trim_end_matches('/');
             !name.is_empty() && !is_hidden(name)
         };
@@ -163,7 +163,7 @@ impl Below<'_> {
         Ok(found)
     }
 
-    /// All that a name, or a pattern, stands for.
+    /// Finds all objects that a name or pattern refers to.
     fn find(&self, wanted: &Place, all: &mut Vec<Found>) -> Result<(), Refused> {
         let before = all.len();
         if !wanted.key.is_empty() && !wanted.key.ends_with('/') {
@@ -185,14 +185,14 @@ impl Below<'_> {
         Ok(())
     }
 
-    /// The objects of a folder, by their names.
+    /// Lists a directory's objects, sorted by name.
     fn list(&self, folder: &str, all: &mut Vec<Found>) -> Result<(), Refused> {
         let Listing { objects, folders } = self.look(folder, "")?;
         if let Some(inner) = folders.first().filter(|_| !self.recursive) {
             return Err(folder_inside(&self.place(inner)));
         }
         let mut objects = objects.into_iter().peekable();
-        // A folder stands where its name does, without the slash.
+        // A directory sorts by its name without the trailing slash.
         for inner in folders {
             let name = inner.trim_end_matches('/');
             while let Some(object) = objects.next_if(|object| *object.key < *name) {
@@ -204,7 +204,7 @@ impl Below<'_> {
         Ok(())
     }
 
-    /// What matches a pattern, folder by folder.
+    /// Matches a pattern one path segment at a time.
     fn pattern(&self, folder: &str, pattern: &str, all: &mut Vec<Found>) -> Result<(), Refused> {
         let (first, rest) = pattern.split_once('/').map_or((pattern, None), |(f, r)| (f, Some(r)));
         let Some(special) = first.find(SPECIAL) else {

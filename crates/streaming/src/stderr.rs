@@ -1,4 +1,4 @@
-//! What a program says on its standard error: counts, which the job adds up, and a log.
+//! Parses a program's stderr into counter updates and log lines.
 
 use crate::program::Activity;
 use std::collections::VecDeque;
@@ -6,24 +6,24 @@ use std::io::Read;
 use std::process::ChildStderr;
 use synod_mapreduce::{Counters, Lines};
 
-/// Lines that are kept for the report of a failure, and bytes of each.
+/// The number of lines kept for a failure report, and the maximum bytes of each.
 const TAIL: usize = 20;
 const SHOWN: usize = 1_000;
-/// A longer line is cut there.
+/// An unterminated line is flushed beyond this length.
 const LINE_MAX: usize = 64 << 10;
-/// Counters of one task.
+/// Maximum counters per program run.
 const COUNTERS_MAX: usize = 1_000;
 
-/// What a program has said.
+/// The result of reading a program's stderr.
 #[derive(Default)]
 pub struct Stderr {
-    /// What it has counted.
+    /// The counters it reported.
     pub counters: Counters,
     /// The last lines of its log.
     pub tail: Vec<String>,
 }
 
-/// Reads all of it.
+/// Reads stderr to its end.
 pub(crate) fn read(
     mut pipe: ChildStderr,
     activity: &Activity,
@@ -58,7 +58,8 @@ pub(crate) fn read(
     said
 }
 
-/// Whether the line is for the job: `reporter:counter:GROUP,NAME,COUNT` or `reporter:status:TEXT`.
+/// Handles `reporter:counter:GROUP,NAME,COUNT` and `reporter:status:TEXT`. Returns `false` for a
+/// line that belongs in the log.
 fn count(line: &[u8], counters: &mut Counters) -> bool {
     let Some(words) = std::str::from_utf8(line).ok().and_then(|l| l.strip_prefix("reporter:"))
     else {

@@ -1,4 +1,4 @@
-//! One attempt of a task, from its input to what it leaves for others.
+//! Runs one task attempt, from reading its input to storing its output.
 
 use crate::access::at;
 use crate::feed::{Care, Feed};
@@ -22,48 +22,48 @@ use synod_mapreduce::{
 };
 use synod_s3::client::{Buckets, Place};
 
-/// What a program finds in `PATH` if this process has none.
+/// A program's default `PATH`, used if this process has none.
 const PATH: &str = "/usr/local/bin:/usr/bin:/bin";
-/// Of a task's memory its sorting may use this part; the rest is its programs'.
+/// Sorting may use 1/`SORT_PART` of a task's memory. The rest is for its programs.
 const SORT_PART: u64 = 4;
-/// Lines are handed to a reducer in pieces of so many bytes.
+/// The chunk size for a reducer's input.
 const PIECE: usize = 64 << 10;
-/// So much of a key is told, bytes.
+/// Maximum bytes of a key that are reported.
 const KEY_SHOWN: usize = 100;
-/// The folder in the output with lines that were left out.
+/// The output subdirectory for skipped lines.
 const SKIPPED: &str = "_skipped";
 
-/// Where tasks run, and who hears of them.
+/// The context in which attempts run.
 pub struct Site<'a> {
-    /// The job.
+    /// The job's plan.
     pub plan: &'a Plan,
-    /// What its machines share.
+    /// The storage shared by the job's machines.
     pub shared: &'a Shared,
-    /// For what of it is in buckets.
+    /// The S3 client for data in buckets.
     pub buckets: Option<&'a Buckets>,
-    /// By which names the maps have left their lines, for reducers.
+    /// Returns the names of the map outputs, for reducers.
     pub maps: &'a (dyn Fn() -> Vec<String> + Sync),
-    /// Tells apart attempts that run twice, such as by a fencing token.
+    /// Distinguishes duplicate runs of one attempt, for example by fencing token.
     pub mark: String,
-    /// Ends them.
+    /// Cancels the attempts.
     pub stop: &'a Stop,
-    /// Gets the log of the programs.
+    /// Receives the programs' log lines.
     pub log: &'a (dyn Fn(TaskId, &[u8]) + Sync),
-    /// Hears how many bytes of the input were read.
+    /// Called with the number of input bytes read.
     pub read: &'a (dyn Fn(TaskId, u64) + Sync),
 }
 
-/// What a person wants to see of a task.
+/// The stream to show when replaying a task.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Show {
-    /// The lines that its program gets.
+    /// The program's input.
     Input,
-    /// What its program prints.
+    /// The program's output.
     Output,
 }
 
 impl Site<'_> {
-    /// Runs an attempt. What it leaves is in place if it succeeds.
+    /// Runs an attempt. On success, its output has been stored.
     pub fn run(&self, attempt: &Attempt) -> Result<Report, Failure> {
         self.at(attempt, |work| {
             let mut report = match attempt.task.kind {
@@ -82,7 +82,7 @@ impl Site<'_> {
         })
     }
 
-    /// Runs an attempt for somebody to look at. It leaves nothing.
+    /// Replays an attempt for inspection, without storing any output.
     pub fn show(&self, attempt: &Attempt, what: Show, take: Take) -> Result<(), Failure> {
         self.at(attempt, |work| match what {
             Show::Output => work.process(take),
@@ -100,7 +100,7 @@ impl Site<'_> {
         let (clock, counters) = (Clock::new(), RefCell::default());
         let work = Work { site: self, attempt, folder, own: &own, clock, counters };
         let done = work.prepare().and_then(|()| act(&work));
-        // Another attempt has a folder of its own.
+        // Best effort: every attempt has its own directory.
         let _ = fs::remove_dir_all(&own);
         done.map_err(|cause| {
             let cause = if self.stop.is_stopped() { stopped() } else { cause };
@@ -109,15 +109,15 @@ impl Site<'_> {
     }
 }
 
-/// How far an attempt is, and what it waits for.
+/// An attempt's progress and timings.
 struct Clock {
     begun: Instant,
-    /// Bytes that it has read.
+    /// Bytes read.
     read: AtomicU64,
-    /// How long its input took to make, and its output to sort and write.
+    /// Time spent producing input, and sorting and writing output.
     input_us: AtomicU64,
     output_us: AtomicU64,
-    /// The key of most of a reducer's lines, if it is one.
+    /// A reducer's most frequent key, if one stands out.
     hot: Mutex<Option<Hot>>,
 }
 
@@ -132,7 +132,7 @@ fn add(sum: &AtomicU64, time: Duration) {
     sum.fetch_add(time.as_micros() as u64, Ordering::Relaxed);
 }
 
-/// An attempt at work.
+/// A running attempt.
 struct Work<'a> {
     site: &'a Site<'a>,
     attempt: &'a Attempt,
@@ -142,7 +142,7 @@ struct Work<'a> {
     counters: RefCell<Counters>,
 }
 
-/// A program that reads no more is well.
+/// Treats a consumer that stops reading early as success.
 fn passed(done: Result<(), Halt>) -> Result<(), Cause> {
     match done {
         Err(Halt::Cause(cause)) => Err(cause),
@@ -154,18 +154,18 @@ fn writing(e: io::Error) -> Cause {
     other("writing", &e)
 }
 
-/// What an attempt's input is made of, for the thread that makes it.
+/// An attempt's input, as passed to the feeding thread.
 struct Source<'a> {
     site: &'a Site<'a>,
     attempt: &'a Attempt,
     own: &'a Path,
     clock: &'a Clock,
-    /// What a map reads.
+    /// A map's input.
     pieces: &'a [Piece],
 }
 
 impl Source<'_> {
-    /// Gives out the lines of a split, or those that the maps have for a reducer.
+    /// Streams a split's lines, or a reducer's merged input, to `to`.
     fn give(&self, to: &mut dyn FnMut(&[u8]) -> Result<(), Halt>) -> Result<(), Halt> {
         let (begun, mut taken) = (Instant::now(), Duration::ZERO);
         let done = self.make(&mut |bytes| {
@@ -226,7 +226,8 @@ impl Source<'_> {
     }
 }
 
-/// Looks at one line of each piece. As they are sorted, a key that many lines have comes in a row.
+/// Detects a hot key by sampling one line per chunk. The input is sorted, so a hot key appears in
+/// consecutive samples.
 #[derive(Default)]
 struct Sampled {
     key: Vec<u8>,
@@ -246,7 +247,7 @@ impl Sampled {
         self.key.extend_from_slice(key);
     }
 
-    /// The key is over.
+    /// Finishes the current key.
     fn end(&mut self) {
         let bytes = std::mem::take(&mut self.bytes);
         if bytes > self.most.as_ref().map_or(0, |most| most.bytes) {
@@ -262,12 +263,12 @@ impl Sampled {
 }
 
 impl Work<'_> {
-    /// Where its programs begin.
+    /// Returns the programs' working directory.
     fn begin(&self) -> PathBuf {
         self.own.join("work")
     }
 
-    /// Where it puts its part of the output; programs may put more there.
+    /// Returns the attempt's output directory, where programs may add side files.
     fn output(&self) -> PathBuf {
         self.own.join("output")
     }
@@ -276,7 +277,7 @@ impl Work<'_> {
         self.output().join(format!("part-{:05}", self.attempt.task.number))
     }
 
-    /// Makes its folders, and links the job's files there.
+    /// Creates the attempt's directories and links the job's files into them.
     fn prepare(&self) -> Result<(), Cause> {
         let make = || {
             fs::create_dir_all(self.begin())?;
@@ -286,7 +287,7 @@ impl Work<'_> {
         make().map_err(|e| other(&format!("preparing {}", self.own.display()), &e))
     }
 
-    /// What a map reads.
+    /// Returns a map's input, or nothing for a reducer.
     fn pieces(&self) -> &[Piece] {
         let task = self.attempt.task;
         let split = self.site.plan.splits.get(task.number as usize);
@@ -304,13 +305,14 @@ impl Work<'_> {
             ("mapreduce_task_output_dir".to_owned(), output.clone()),
             ("mapred_work_output_dir".to_owned(), output),
         ]);
-        // Who reads several files is told of none: the first one's name would be wrong for all others.
+        // With several files, leave the input file variables unset: any one name would be wrong for
+        // the others.
         let piece = if let [piece] = pieces { Some(piece) } else { None };
         all.extend(environment(self.site.plan, self.attempt, piece));
         all
     }
 
-    /// Runs a program over these, and adds up what it counts.
+    /// Runs a program and accumulates its counters.
     fn run(
         &self,
         (role, words): (&'static str, &[String]),
@@ -340,7 +342,7 @@ impl Work<'_> {
         Source { site, attempt, own, clock, pieces }
     }
 
-    /// Gives the task's input to its program, and what that prints to `take`.
+    /// Pipes the task's input through its program into `take`.
     fn process(&self, take: Take) -> Result<(), Cause> {
         let job = &self.site.plan.job;
         let take = &mut |bytes: &[u8]| {
@@ -378,7 +380,8 @@ impl Work<'_> {
         self.run(program, pieces, care, feed, take)
     }
 
-    /// Begins the program anew for each file. What is told of a failure counts from the first one on.
+    /// Runs the program once per file. A failure's offset and line number are relative to the whole
+    /// split.
     fn each(
         &self,
         program: (&'static str, &[String]),
@@ -399,12 +402,12 @@ impl Work<'_> {
                 return Err(Cause::Program(broken));
             }
             done?;
-            // What the next one prints is on a line of its own.
+            // Start the next program's output on a new line.
             if last != b'\n' {
                 take(b"\n")?;
             }
             bytes += piece.end - piece.start;
-            // Lines have numbers only where one has failed.
+            // Line numbers are needed only on a retry.
             if care.fed.is_some() || !care.skip.is_empty() {
                 lines += lines_of(piece, self.site.buckets).unwrap_or(0);
             }
@@ -450,17 +453,17 @@ impl Work<'_> {
         if self.clock.read.load(Ordering::Relaxed) > 0 {
             return Ok(report);
         }
-        // What a reducer prints without input is no output: that is the contract.
+        // The contract discards the output of a reducer that had no input.
         File::create(self.part()).map_err(at(&self.part())).map_err(writing)?;
         Ok(Report::default())
     }
 
-    /// By which what it leaves is found: no other attempt has this name.
+    /// Returns the attempt's unique name, under which its output is stored.
     fn name(&self) -> String {
         self.own.file_name().unwrap_or_default().to_string_lossy().into_owned()
     }
 
-    /// Leaves what it has for the output, all or nothing. The job takes it when all tasks are done.
+    /// Stages the attempt's output, all or nothing. The job commits it when all tasks are done.
     fn commit(&self) -> Result<Left, Cause> {
         let (name, output) = (self.name(), self.output());
         let failed = |e| other("putting the output in its place", &e);
