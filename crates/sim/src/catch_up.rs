@@ -1,4 +1,5 @@
-//! A member whose snapshot stalls while clients write catches up from the sender's journal.
+//! Tests that a member whose snapshot transfer stalls under writes catches up from the sender's
+//! journal.
 
 use crate::machine::limits;
 use crate::picture::Picture;
@@ -7,16 +8,16 @@ use crate::world::World;
 use synod_cell::CellStatus;
 use synod_consensus::Protocol;
 
-/// How many entries the sender drops from memory during the transfer.
+/// Number of entries that the sender drops from memory during the transfer.
 const BACKLOG: u64 = 150;
-/// Shorter than a message takes, so that the test sees a transfer before it can end.
+/// Shorter than the message latency, so that the test sees a transfer before it can end.
 const STEP_US: u64 = 50;
 
 fn status(world: &World, who: usize) -> CellStatus {
     world.machines[who].up.as_ref().expect("it runs").cell.status()
 }
 
-/// Runs until `done`, for less time than a silent transfer is given up after.
+/// Runs until `done`, for less than the timeout of a stalled transfer.
 fn until(world: &mut World, what: &str, done: impl Fn(&World) -> bool) {
     let end = world.now + 9_000_000;
     while !done(world) {

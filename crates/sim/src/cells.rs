@@ -1,6 +1,6 @@
-//! Transactions over several cells. Each cell is a whole simulated cluster with its protocol, and
-//! the same faults strike the same machines of all at the same time. Clients append numbers to
-//! lists in several cells and read them; whoever drives a transaction may die at any step.
+//! Simulates cross-cell transactions. Each cell is a full simulated cluster, and the same faults
+//! hit the same machines in all cells at the same time. Clients append numbers to lists in several
+//! cells and read them. A transaction's coordinator may die at any step.
 
 use crate::check::serial;
 use crate::oracle::Found;
@@ -27,21 +27,21 @@ const CELLS: u32 = 3;
 const LISTS: [&str; 6] = ["a/0", "a/1", "b/0", "b/1", "c/0", "c/1"];
 const CLIENTS: usize = 4;
 const MACHINES: u64 = 3;
-/// All worlds go on by so much in turn, µs.
+/// Time slice by which the worlds advance in turn, in µs.
 const SLICE_US: u64 = 500;
-/// How long clients begin new transactions; then everything must come to rest.
+/// Period in which clients start transactions. Afterwards the system must quiesce.
 const BUSY_US: u64 = 3_000_000;
 const REST_US: u64 = 20_000_000;
-/// How long a transaction may be decided, ms of its home's lease clock.
+/// Time allowed for deciding a transaction, in ms of its home cell's lease clock.
 const UNTIL_MS: u64 = 2_000;
-/// After this nobody waits for locks any more, nor for a lost answer.
+/// Timeout for lock waits and lost responses.
 const PATIENCE_US: u64 = 1_500_000;
-/// What leaders do for transactions they do so often.
+/// Interval of the leaders' transaction cleanup.
 const LOOK_US: u64 = 50_000;
-/// One step of a driver in so many is its last.
+/// A coordinator dies at one step in this many.
 const DEATHS: u64 = 50;
 
-/// Kinds of fault that strike several cells of a machine alike.
+/// Fault kinds that affect all cells on a machine alike.
 const FAULTS: [Fault; 12] = [
     Fault::Storm,
     Fault::SlowLink,
@@ -57,49 +57,49 @@ const FAULTS: [Fault; 12] = [
     Fault::Drift,
 ];
 
-/// What a run over several cells came to.
+/// The result of a multi-cell run.
 #[derive(Clone, Debug, Default)]
 pub struct CellsReport {
-    /// The rule that was broken, if one was.
+    /// The violated rule, if any.
     pub violation: Option<Violation>,
-    /// Transactions that were answered.
+    /// Transactions that received a response.
     pub answered: u64,
-    /// Those whose client does not know what became of them.
+    /// Transactions whose outcome the client does not know.
     pub unknown: u64,
 }
 
-/// Who waits for a cell's answer.
+/// The requester waiting for a cell's response.
 #[derive(Clone)]
 enum Asker {
-    /// This client, in this life; and the place of the answer.
+    /// A client, its incarnation, and the index of the response slot.
     Client(usize, u64, usize),
-    /// The leader of the part's cell, for the part's home.
+    /// The leader of a participant cell, querying the transaction's home cell.
     Leader(u32, Part),
     Nobody,
 }
 
-/// What a client is about.
+/// A client's current operation.
 enum Doing {
     Nothing,
-    /// It reads all of this at once, and has looked so often.
+    /// A snapshot read across cells, with the results of the previous round.
     Reads(Plan, Option<BTreeMap<u32, Seen>>),
     Drives(Box<Driver>),
-    /// It lies in one cell, as any client's.
+    /// An ordinary single-cell transaction.
     Plain(u32, TxnRequest),
 }
 
 struct Client {
-    /// The machine that it asks.
+    /// The machine that receives its requests.
     at: usize,
     life: u64,
     doing: Doing,
-    /// Answers that it waits for.
+    /// One slot per outstanding request.
     answers: Vec<Option<Heard>>,
-    /// When it goes on by itself.
+    /// Time of its next step.
     next: u64,
     begun: u64,
     txn: serial::Txn,
-    /// The lists of the answer, in both cases.
+    /// The lists that the success and failure branches read.
     asked: [Vec<usize>; 2],
 }
 
@@ -107,7 +107,7 @@ struct Client {
 enum Heard {
     Answer(Answered),
     Look(Seen),
-    /// It has to be asked again.
+    /// The request must be retried.
     Nothing,
 }
 
@@ -116,16 +116,16 @@ struct Cells {
     rng: Rng,
     now: u64,
     clients: Vec<Client>,
-    /// By cell and ticket: who waits, and until when.
+    /// Requester and deadline, by cell and ticket.
     waiting: BTreeMap<(u32, u64), (Asker, u64)>,
-    /// Of each cell's leader.
+    /// Each cell's leader and its orphaned-transaction tracker.
     orphans: BTreeMap<u32, (usize, Orphans)>,
     history: Vec<serial::Txn>,
     numbers: u64,
     report: CellsReport,
 }
 
-/// Runs the clients of this seed on three cells with this protocol, until all is at rest.
+/// Runs the seed's clients on three cells with the given protocol until the system quiesces.
 pub fn run_over_cells(protocol: Protocol, seed: u64) -> CellsReport {
     let mut cells = Cells::new(protocol, seed);
     let found = cells.run().err();
@@ -159,7 +159,7 @@ impl Cells {
             faults.0.retain(|_| rng.one_in(2));
         }
         let world = |_| {
-            // The seed says when which fault strikes whom: the same in all cells.
+            // The seed determines the fault schedule, so it is the same in all cells.
             let mut scenario = Scenario::of_seed(protocol, MACHINES, seed);
             scenario.faults = faults.clone();
             (scenario.clients, scenario.file_clients, scenario.writers) = (0, 0, 0);
@@ -200,7 +200,7 @@ impl Cells {
         Some(self.worlds[cell as usize - 1].machines[who].up.as_ref()?.cell.published())
     }
 
-    /// Has a machine ask its member of a cell: for this command, or that it may read.
+    /// Submits a command, or a read barrier for `None`, to machine `who`'s member of a cell.
     fn ask(&mut self, cell: u32, who: usize, command: Option<Command>, asker: Asker) {
         let world = self.world(cell);
         world.tickets += 1;
@@ -232,7 +232,7 @@ impl Cells {
         serial::check(&history, &lists).map_err(|what| ("strict serialisability", what))
     }
 
-    /// The first cell gives a prefix to each of the others.
+    /// Has the first cell delegate a prefix to each of the others.
     fn give_away(&mut self) -> Result<(), Found> {
         for (cell, prefix) in (2..).zip(["b/", "c/"]) {
             let given = |published: &Published<MemView>| published.cells().get(cell).is_some();
@@ -320,7 +320,7 @@ impl Cells {
         Ok(())
     }
 
-    /// The client's member of a cell is up to date: a look at what is asked for there.
+    /// Reads the client's keys in a cell, once its member there is up to date.
     fn see(&self, cell: u32, client: usize) -> Result<Heard, Found> {
         let Client { at, doing, .. } = &self.clients[client];
         let Doing::Reads(plan, _) = doing else { return Ok(Heard::Nothing) };
@@ -333,7 +333,7 @@ impl Cells {
         Ok(seen.map_or(Heard::Nothing, Heard::Look))
     }
 
-    /// The client's node dies, or the client itself.
+    /// Simulates the death of the client or its node.
     fn die(&mut self, client: usize) {
         self.clients[client].doing = Doing::Nothing;
         self.leave_open(client);
@@ -344,7 +344,7 @@ impl Cells {
         (c.life, c.at, c.next) = (c.life + 1, at, now + wait);
     }
 
-    /// The client does what is next.
+    /// Runs the client's next step.
     fn go(&mut self, client: usize, busy: bool) -> Result<(), Found> {
         match &self.clients[client].doing {
             Doing::Nothing if busy => self.begin(client),
@@ -353,7 +353,7 @@ impl Cells {
         }
     }
 
-    /// Begins to read some lists, or to append a number to them, in one cell or several.
+    /// Starts a transaction that reads or appends to some lists, in one or more cells.
     fn begin(&mut self, client: usize) -> Result<(), Found> {
         let at = self.clients[client].at;
         let mut lists: Vec<usize> = (0..LISTS.len()).filter(|_| self.rng.one_in(3)).collect();
@@ -369,7 +369,8 @@ impl Cells {
                 txn.success.push(get(list));
                 continue;
             }
-            // As this member has it: if that is old, the comparison fails, and the newest is read.
+            // Read from the local member. If it is stale, the comparison fails and the failure
+            // branch reads the latest value.
             let cell = list as u32 / 2 + 1;
             let Some(published) = self.published(cell, at) else { return Ok(()) };
             let one = RangeRequest { range: range(list), ..RangeRequest::default() };
@@ -413,7 +414,7 @@ impl Cells {
         self.go_on(client, Vec::new())
     }
 
-    /// The transaction rests on all lists of some cell, too, which it does not write for that.
+    /// Makes the transaction also depend on all lists of a random cell, without adding writes.
     fn read_a_cell(
         &mut self,
         at: usize,
@@ -430,14 +431,14 @@ impl Cells {
             seen.reads.push((list as u64, numbers(&value.unwrap_or_default())));
         }
         let key = range(first).key.slice(..2);
-        // `0` comes next to `/`.
+        // `0` follows `/` in ASCII.
         let all = KeyRange { end: [&key[..1], b"0"].concat().into(), key };
         let target = CompareTarget::Mod(published.revision() + 1);
         txn.compare.push(Compare { range: all, target, result: CompareResult::Less });
         Ok(())
     }
 
-    /// Goes on with these answers.
+    /// Advances the client's operation with these responses.
     fn go_on(&mut self, client: usize, heard: Vec<Heard>) -> Result<(), Found> {
         if self.rng.one_in(DEATHS) {
             self.die(client);
@@ -517,13 +518,13 @@ impl Cells {
         Ok(())
     }
 
-    /// The client knows what became of its transaction.
+    /// Records the outcome of the client's transaction.
     fn answered(&mut self, client: usize, result: Result<Done, Why>) {
         self.clients[client].next = self.now + self.rng.between(1_000, 30_000);
         let done = match result {
             Ok(done) => done,
             Err(Why::Unknown) => return self.leave_open(client),
-            // Nothing was done.
+            // The transaction had no effect.
             Err(_) => {
                 self.clients[client].txn = serial::Txn::default();
                 return;
@@ -548,7 +549,7 @@ impl Cells {
         self.history.push(txn);
     }
 
-    /// What the client had asked for may or may not be done; the driver goes on.
+    /// Records the client's transaction as indeterminate. The coordinator keeps running.
     fn leave_open(&mut self, client: usize) {
         let txn = std::mem::take(&mut self.clients[client].txn);
         if !txn.appends.is_empty() {
@@ -557,7 +558,7 @@ impl Cells {
         }
     }
 
-    /// What the leader of each cell does from time to time.
+    /// Runs each leader's periodic cleanup: resolves orphans and forgets obsolete decisions.
     fn look(&mut self) -> Result<(), Found> {
         for cell in 1..=CELLS {
             let Some(leader) = self.world(cell).leader() else { continue };
@@ -574,7 +575,7 @@ impl Cells {
             let Some(up) = &machine.up else { continue };
             let clock = up.cell.lease_clock(machine.clock.read(self.now));
             let decided = published.decided().map_err(|e| store(&e))?;
-            // What another cell holds is known from a member that has all that was agreed on.
+            // Learn another cell's state only from a member that has applied every committed entry.
             let is_done = |other: u32, id: TxnId| {
                 let world = &self.worlds[other as usize - 1];
                 let newest = world.machines.iter().filter_map(|machine| machine.up.as_ref());
@@ -591,7 +592,7 @@ impl Cells {
         Ok(())
     }
 
-    /// Whether no client is about anything, and no cell has a lock or a decision left.
+    /// Returns whether all clients are idle and no cell has a lock or decision left.
     fn rests(&self) -> Result<bool, Found> {
         if self.clients.iter().any(|client| !matches!(client.doing, Doing::Nothing)) {
             return Ok(false);

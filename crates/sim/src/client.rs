@@ -1,5 +1,5 @@
-//! Clients that use the keyspace as real ones do: one request at a time, at any
-//! member, giving up after a while without knowing what became of it.
+//! Simulated key-value clients. Each sends one request at a time to any member, and may time out
+//! without learning the outcome.
 
 use crate::check::linear;
 use crate::holder::{self, Holder};
@@ -14,23 +14,23 @@ use synod_mvcc::{
     PutRequest, RangeRequest, TxnRequest,
 };
 
-/// Keys that all clients share.
+/// Number of keys that all clients share.
 const KEYS: u64 = 6;
-/// Behind them, in some runs: keys that each have a twin, and only transactions change both.
+/// Number of extra keys in some runs. Each has a twin key, and transactions always change both.
 const TWINS: u64 = 2;
-/// A client gives up after this, µs.
+/// Client request timeout, in µs.
 pub(crate) const PATIENCE_US: u64 = 4_000_000;
 
 pub fn key(n: u64) -> Bytes {
     Bytes::from(format!("key-{n}"))
 }
 
-/// The key that always has the same value, if there is one.
+/// Returns the twin that always has the same value as key `n`, if any.
 fn twin(n: u64) -> Option<Bytes> {
     (n >= KEYS).then(|| Bytes::from(format!("twin-{n}")))
 }
 
-/// What a request was for.
+/// The operation that a request performs.
 #[derive(Clone, Debug)]
 pub(crate) enum Aim {
     Put { key: u64, value: u64 },
@@ -50,9 +50,9 @@ pub(crate) struct Pending {
     ticket: (NodeId, u64),
     pub aim: Aim,
     pub start: u64,
-    /// What some client had seen when it began.
+    /// The highest index that any client had observed when the request began.
     frontier: u64,
-    /// How far clocks had jumped then.
+    /// Total clock jump when the request began.
     pub jumped: u64,
     deadline: u64,
 }
@@ -60,15 +60,15 @@ pub(crate) struct Pending {
 pub struct Client {
     number: u64,
     pub(crate) pending: Option<Pending>,
-    /// Its session, and what it holds by it.
+    /// Its session and lock state.
     pub holder: Holder,
-    /// What it last read of each key.
+    /// The last value that it saw for each key.
     known: Vec<u64>,
-    /// Requests that were answered.
+    /// Number of answered requests.
     pub answered: u64,
-    /// Takes no more requests up.
+    /// Whether it has stopped issuing requests.
     pub resting: bool,
-    /// What it did and saw of each key, with its twin, for the checker.
+    /// Its operations on each key and that key's twin, for the checker.
     pub history: Vec<(u64, linear::Op)>,
 }
 
@@ -85,7 +85,7 @@ impl Client {
         }
     }
 
-    /// A server's clock jumped: what it promised ends that much earlier.
+    /// Shortens the client's guarantees after a server's clock jumps.
     pub fn jump(&mut self, by: u64) {
         self.holder.jump(by);
     }
@@ -114,7 +114,7 @@ fn both(one: Op, other: Op) -> Command {
     Command::Txn(change_if(vec![], vec![one, other]))
 }
 
-/// What a key holds; 0: it is not there.
+/// Returns a key's value, or 0 if the key is absent.
 fn value_at(published: &Published<MemView>, key: Bytes) -> Result<u64, Found> {
     let request = RangeRequest { range: one(key), ..Default::default() };
     let found = published.range(&request).map_err(|e| ("store", e.to_string()))?;
@@ -123,7 +123,7 @@ fn value_at(published: &Published<MemView>, key: Bytes) -> Result<u64, Found> {
 }
 
 impl World {
-    /// A client looks what to do next.
+    /// Runs a client's next step.
     pub fn client(&mut self, number: usize) -> Result<(), Found> {
         let think = self.rng.between(2_000, 40_000);
         self.after(think, Event::Client { client: number });
@@ -156,7 +156,7 @@ impl World {
         Ok(())
     }
 
-    /// A weak read: what it sees must have been so once.
+    /// Performs a stale read, which must match the model at its revision.
     fn look_at_once(&mut self, who: usize) -> Result<(), Found> {
         let Some(up) = &self.machines[who].up else { return Ok(()) };
         let published = up.cell.reader().published();
@@ -199,7 +199,7 @@ impl World {
             (8 | 9, _) => Aim::Get { key },
             (10, _) => Aim::All,
             (11, _) if self.rng.one_in(4) => Aim::Compact,
-            // A process that was paused goes on: it does not know that it is too late.
+            // A paused process resumes, unaware that its session has expired.
             (12..=14, None) if client.holder.remembers() => Aim::Lock(holder::Step::LateWrite),
             (_, None) => {
                 let ttl = self.rng.between(1, 3) as i64;
@@ -235,7 +235,7 @@ impl World {
                 }
             }
             Aim::Swap { key: k, from, to } => {
-                // Values are padded, so the key's pair is compared by what it begins with.
+                // Values are padded, so look up the stored value that begins with `from`.
                 let old = self.oracle.model.get(&key(k), i64::MAX);
                 let old = old.filter(|kv| value_of(&kv.value) == from).map(|kv| kv.value.clone());
                 let compare = match (from, old) {
@@ -280,7 +280,7 @@ impl World {
             }
             None => CellInput::Read { ticket },
         };
-        // Before the request leaves: from then on the lock may be somebody else's.
+        // Give up the lock before sending: from then on another client may hold it.
         match aim {
             Aim::Lock(holder::Step::Leave) => self.leaves(number),
             Aim::Revoke { .. } => self.drop_lease(number),
@@ -298,7 +298,7 @@ impl World {
         self.input(who, input);
     }
 
-    /// A client's request was answered.
+    /// Handles the response to a client's request.
     pub fn client_done(
         &mut self,
         number: usize,
@@ -341,7 +341,8 @@ impl World {
         }
     }
 
-    /// Ends the pending request; `seen`: how it is to be remembered.
+    /// Ends the pending request and records it in the history. `seen` is the observed result, if
+    /// any.
     fn close(&mut self, number: usize, seen: Option<linear::Kind>) -> Option<Pending> {
         let end = seen.is_some().then_some(self.now);
         let client = &mut self.clients[number];
@@ -349,7 +350,7 @@ impl World {
         let (key, kind) = match (&pending.aim, seen) {
             (Aim::Put { key, .. } | Aim::Delete { key } | Aim::Get { key }, Some(kind))
             | (Aim::Swap { key, .. }, Some(kind)) => (*key, kind),
-            // Nobody knows what became of it.
+            // The outcome is unknown.
             (Aim::Put { key, value }, None) => (*key, linear::Kind::Write(*value)),
             (Aim::Delete { key }, None) => (*key, linear::Kind::Write(0)),
             (Aim::Swap { key, from, to }, None) => (*key, linear::Kind::Swap(*from, *to)),
@@ -359,7 +360,7 @@ impl World {
             (None, _) => vec![(0, kind)],
             (_, linear::Kind::Write(_)) => vec![(0, kind), (1, kind)],
             (_, linear::Kind::Swap(_, to)) => vec![(0, kind), (1, linear::Kind::Write(to))],
-            // A swap that fails reads the twin, others read now one and now the other.
+            // A failed swap reads the twin. Other reads record either key.
             (_, linear::Kind::Read(_)) => {
                 let twin = matches!(pending.aim, Aim::Swap { .. }) || pending.start % 2 == 1;
                 vec![(usize::from(twin), kind)]
@@ -369,7 +370,7 @@ impl World {
         Some(pending)
     }
 
-    /// A write was applied.
+    /// Updates the client after its write was applied.
     fn learn(&mut self, number: usize, answer: &(Outcome, i64)) -> Result<(), Found> {
         use linear::Kind;
         let aim = self.clients[number].pending.as_ref().map(|p| p.aim.clone());
@@ -415,7 +416,7 @@ impl World {
         Ok(())
     }
 
-    /// A linearizable read may look.
+    /// Performs a linearizable read once its barrier has passed.
     fn read_now(&mut self, number: usize, who: usize, frontier: u64) -> Result<(), Found> {
         let Some(up) = &self.machines[who].up else { return Ok(()) };
         let published = up.cell.reader().published();

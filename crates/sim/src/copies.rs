@@ -1,5 +1,6 @@
-//! An operator who puts an old copy of a member's data back, while the others run: the member has
-//! forgotten what it promised since. As when it starts anywhere, the others are asked first.
+//! Simulates an operator who restores an old copy of a member's data while the others run. The
+//! member has then forgotten its later promises. As on every real start, its peers are consulted
+//! first.
 
 use crate::disk::SimDisk;
 use crate::machine::Machine;
@@ -8,18 +9,18 @@ use crate::world::{Event, World};
 use synod_base::NodeId;
 use synod_mvcc::MemStore;
 
-/// A copy of a machine's data, made while no process had them.
+/// A copy of a machine's data, taken while its process was stopped.
 pub struct Copy {
-    /// Whose they are.
+    /// The member that owns the data.
     pub id: NodeId,
     pub disk: SimDisk,
     pub store: MemStore,
-    /// Which processes ran on the others: only they know what has happened since.
+    /// Each machine's incarnation at the time. Only those processes know what has happened since.
     pub others: Vec<u64>,
 }
 
 impl World {
-    /// Stops a process for a moment, and copies its data. The copy comes back later.
+    /// Briefly stops a process, copies its data and schedules the restore.
     pub fn copy_data(&mut self, who: usize, lives: u64, down: u64) {
         self.kill(who, false);
         let others = self.machines.iter().map(|m| m.lives).collect();
@@ -28,7 +29,7 @@ impl World {
         self.after(1_000 + lives, Event::PutBack { who, down });
     }
 
-    /// The process stops, and later its data are the copy; `down`: for how long, 0: now.
+    /// Stops the process for `down` µs and then restores the copy. With 0, restores it now.
     pub fn put_back(&mut self, who: usize, down: u64) -> Result<(), Found> {
         if self.calm || self.machines[who].copy.is_none() {
             return Ok(());
@@ -44,7 +45,7 @@ impl World {
         if same && self.others_know(who, &copy) {
             self.say(who, || "has an old copy of its data".into());
             for other in 0..self.machines.len() {
-                // What it said is heard before it can be asked for, or never.
+                // Its in-flight messages must arrive before the peers are consulted, or never.
                 self.network.close(self.now, who, other);
             }
             self.machines[who].use_copy(copy);
@@ -53,7 +54,7 @@ impl World {
         Ok(())
     }
 
-    /// Whether all others have run since, can be asked, and are to be relied on.
+    /// Returns whether all peers are reachable and healthy and have not restarted since the copy.
     fn others_know(&self, who: usize, copy: &Copy) -> bool {
         let sound = |m: &&Machine| {
             let runs =
@@ -69,7 +70,7 @@ impl World {
         self.network.carries(a, b) && self.network.carries(b, a)
     }
 
-    /// Whether one that has just started has forgotten what others know of it.
+    /// Returns whether a member that just started has forgotten promises that its peers remember.
     pub fn has_forgotten(&self, who: usize) -> Result<bool, Found> {
         let machine = &self.machines[who];
         let Some(up) = &machine.up else { return Ok(false) };

@@ -1,34 +1,33 @@
-//! A directory that can lose power in the midst of a write, fail, fill up and
-//! rot.
+//! A simulated directory that can lose power mid-write, fail, fill up and corrupt data.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use synod_base::Rng;
 use synod_wal::{Disk, MemDisk, SECTOR};
 
-/// Shared by a process and the machine that outlives it.
+/// A disk shared by a process and the machine that outlives it.
 #[derive(Clone, Default)]
 pub struct SimDisk(Arc<Mutex<Inner>>);
 
 #[derive(Default)]
 struct Inner {
     files: MemDisk,
-    /// Operations until the power goes.
+    /// Operations left until power is lost.
     fuse: Option<u64>,
     full: bool,
     fails: Option<Failing>,
-    /// Where the next write of a segment goes instead.
+    /// Selects the wrong location for the next segment write.
     astray: Option<u64>,
-    /// What went astray, while nothing was written behind where it should be.
+    /// The misdirected write, kept until the next segment write.
     missing: Option<Missing>,
 }
 
-/// What a disk says no to, once.
+/// The operation that fails once.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Failing {
     /// The next write or sync, whichever comes first.
     Any,
-    /// The next sync. What it was to write is read as written, and never will be.
+    /// The next sync. Its data reads back as written, but never becomes durable.
     Sync,
 }
 
@@ -43,18 +42,18 @@ impl SimDisk {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A disk of its own with the same files.
+    /// Returns an independent disk with the same files.
     pub fn copy(&self) -> SimDisk {
         let files = self.inner().files.clone();
         SimDisk(Arc::new(Mutex::new(Inner { files, ..Inner::default() })))
     }
 
-    /// From the `n`-th operation on nothing happens any more.
+    /// Makes every operation after the next `n` fail.
     pub fn cut_power_after(&self, n: u64) {
         self.inner().fuse = Some(n);
     }
 
-    /// What a loss of power leaves; each unsynced sector survives or not.
+    /// Simulates power loss: each unsynced sector may or may not survive.
     pub fn lose_power(&self, rng: &mut Rng) {
         let mut inner = self.inner();
         let share = rng.between(1, 4);
@@ -63,28 +62,28 @@ impl SimDisk {
         inner.fails = None;
     }
 
-    /// Whether new files can be made.
+    /// Sets whether creating files fails for lack of space.
     pub fn set_full(&self, full: bool) {
         self.inner().full = full;
     }
 
-    /// Whether no new file can be made.
+    /// Returns whether the disk is full.
     pub fn is_full(&self) -> bool {
         self.inner().full
     }
 
-    /// The next of these operations fails.
+    /// Makes the next operation of this kind fail.
     pub fn fail_next(&self, what: Failing) {
         self.inner().fails = Some(what);
     }
 
-    /// The next write of a segment goes to another place, and the disk says that all is well.
+    /// Misdirects the next segment write, which still reports success.
     pub fn lead_astray(&self, place: u64) {
         self.inner().astray = Some(place);
     }
 
-    /// A process begins. What went astray and should be the journal's very end is there, as
-    /// if it had been written twice: without it no journal could know.
+    /// Prepares for a process start. A misdirected write at the very end of the journal is also
+    /// written to its proper location, because no journal could detect its loss.
     pub fn settle(&self) {
         let mut inner = self.inner();
         inner.astray = None;
@@ -93,8 +92,8 @@ impl SimDisk {
         }
     }
 
-    /// Flips a bit in one of the segments, or loses the end or all of one, as a file system
-    /// may that a crash left damaged; says what.
+    /// Flips a bit in a segment, or truncates, zeroes or removes one, as a crash-damaged file
+    /// system might. Returns a description of the damage.
     pub fn damage(&self, place: u64) -> Option<String> {
         let mut inner = self.inner();
         let mut names = inner.files.list().ok()?;
@@ -124,7 +123,7 @@ impl SimDisk {
 }
 
 impl Inner {
-    /// Writes at a sector where nobody wants it.
+    /// Writes to the wrong sector.
     fn go_astray(&mut self, file: &str, offset: u64, bytes: &[u8], place: u64) -> io::Result<()> {
         let mut names = self.files.list()?;
         names.retain(|n| n.ends_with(".seg"));
@@ -189,7 +188,7 @@ impl Disk for SimDisk {
         let mut inner = self.inner();
         inner.may_write()?;
         if name.ends_with(".seg") {
-            // What comes behind it shows that it is missing; what covers it, heals it.
+            // A later write either reveals the gap or overwrites it.
             inner.missing = None;
             if let Some(place) = inner.astray.take() {
                 return inner.go_astray(name, offset, bytes, place);

@@ -1,5 +1,4 @@
-//! What is done to the cluster from outside: the faults, and the operator who
-//! puts a new machine in the place of a lost one.
+//! External actions on the cluster: fault injection, and an operator who replaces lost machines.
 
 use crate::disk::Failing;
 use crate::filer::Filer;
@@ -68,7 +67,7 @@ impl World {
                 relent(lasts)
             }
             Act::BadDisk { who } => {
-                // By its number, so that seeds from before syncs failed draw what they drew.
+                // Choose by fault number instead of drawing, to keep existing seeds reproducible.
                 let what = if number.is_multiple_of(2) { Failing::Sync } else { Failing::Any };
                 return self.machines[who].disk.fail_next(what);
             }
@@ -88,7 +87,7 @@ impl World {
         self.after(wait, then);
     }
 
-    /// What befalls the network. Says for how long, if it has an end.
+    /// Injects a network fault. Returns its duration, if it has one.
     fn strike_links(&mut self, act: &Act) -> Option<u64> {
         match *act {
             Act::Storm { loss, twice, late, lasts } => {
@@ -131,7 +130,7 @@ impl World {
         }
     }
 
-    /// It is told in words, and drawn on the lanes of those whom it strikes.
+    /// Logs a fault and draws it on the lanes of the affected machines.
     fn show_fault(&mut self, number: usize, act: &Act) {
         let all: Vec<usize> = (0..self.machines.len()).collect();
         let lanes = act.strikes().unwrap_or(all);
@@ -142,7 +141,7 @@ impl World {
         }
     }
 
-    /// What befalls disks, and those who write them.
+    /// Injects a fault that affects disks or the processes that write them.
     fn strike_disk(&mut self, act: Act) {
         match act {
             Act::Rot { who, place, down } => self.rot(who, place, down),
@@ -195,7 +194,7 @@ impl World {
         }
     }
 
-    /// Everybody reaches `hub`, and nobody else.
+    /// Cuts all links except those to and from `hub`.
     fn star(&mut self, hub: usize) {
         self.network.keep_only(self.machines.len(), |a, b| a == hub || b == hub);
     }
@@ -223,8 +222,8 @@ impl World {
         }
     }
 
-    /// The faults end, but for one that stays: a minority is down, or only one node reaches a
-    /// majority. Says whether there is such a one.
+    /// Heals all faults but one: either a minority stays down, or only one node reaches a majority.
+    /// Returns whether such a fault remains.
     pub fn mend_but_one(&mut self) -> bool {
         let mut rng = Rng::new(self.scenario.seed ^ 0x57a7);
         let faults = &self.scenario.faults;
@@ -243,11 +242,11 @@ impl World {
             };
             self.say(hub, || "is the only one that the others reach".into());
             self.star(hub);
-            // Another one may lead, and then not all reach it; the hub does.
+            // Another node may lead and be unreachable for some, but the hub reaches it.
             self.asked = Some(hub);
             return true;
         }
-        // Those that are lost, or may be found to be, count among them.
+        // Machines that are lost, or may turn out to be, count toward the minority.
         let all = self.wanted().count();
         let most = (all - 1) / 2;
         for who in sound.iter().take(most.saturating_sub(all - sound.len())) {
@@ -257,9 +256,9 @@ impl World {
         true
     }
 
-    /// Whether everybody who is up takes it for a voter, and a majority is up. Not while a
-    /// change is under way: that takes a majority of the old voters too, of which one may be
-    /// lost already.
+    /// Returns whether a majority is up and all running members consider the machine a voter.
+    /// Returns false during a membership change, which also needs a majority of the old voters, one
+    /// of which may already be lost.
     fn is_a_voter(&self, machine: &Machine) -> bool {
         let ups: Vec<_> = self.machines.iter().filter_map(|m| m.up.as_ref()).collect();
         let settled = |m: &Membership| !m.is_joint() && m.voters.contains(&machine.id);
@@ -268,7 +267,7 @@ impl World {
             && ups.iter().all(|up| settled(up.cell.membership()))
     }
 
-    /// Everything that was broken works again.
+    /// Heals all faults.
     pub fn mend_all(&mut self) {
         self.calm = true;
         self.asked = None;
@@ -279,14 +278,15 @@ impl World {
         for who in 0..self.machines.len() {
             self.machines[who].disk.set_full(false);
             self.machines[who].sync_us = 0;
-            // What nobody has met by now would only be met by the checkers.
+            // Only the checkers would hit corruption that is still undetected.
             self.machines[who].end_rot(self.now);
             self.resume(who);
             self.after(1_000, Event::Start { who });
         }
     }
 
-    /// A minority may lose its disks, and no further one before it is whole again.
+    /// Returns whether `who` may lose its disk. Only a minority may, and no further machine until
+    /// the cluster has recovered.
     pub fn may_lose(&mut self, who: usize) -> bool {
         let whole = |m: &crate::machine::Machine| {
             !m.away && !m.retiring && !m.joining && !m.rotted && !m.rot.is_set()
@@ -297,8 +297,8 @@ impl World {
             && self.leader().is_some_and(|l| {
                 let Some(up) = &self.machines[l].up else { return false };
                 let (members, status) = (up.cell.membership(), up.cell.consensus_status());
-                // The end of a change must be agreed on, not only be in a log; and those
-                // that are left must know it, or they still ask the old voters.
+                // The end of a membership change must be committed, not just logged. The remaining
+                // members must also know of it, or they still need the old voters.
                 let knows = |m: &&crate::machine::Machine| {
                     m.up.as_ref().is_some_and(|up| up.cell.membership() == members)
                 };
@@ -324,7 +324,7 @@ impl World {
         self.after(down, Event::Start { who });
     }
 
-    /// The process ends and comes back, of another release if that is meant.
+    /// Restarts the process, as a different release if `upgrade` is set.
     pub fn restart(&mut self, who: usize, down: u64, upgrade: bool) {
         if self.calm {
             return;
@@ -338,7 +338,7 @@ impl World {
         self.after(down, Event::Start { who });
     }
 
-    /// Somebody met what cannot be read: the process ends, and an operator looks after it.
+    /// Handles unreadable state: the process stops and an operator rebuilds the node.
     pub fn store_failed(&mut self, what: String) -> Result<(), Found> {
         let Some(who) = self.machines.iter().position(|m| m.is_rotten(self.now)) else {
             return Err(("store", what));
@@ -357,7 +357,7 @@ impl World {
         self.input(leader, CellInput::Transfer { ticket, to: Some(to) });
     }
 
-    /// The machine is lost with its disk; another takes its place.
+    /// Replaces a machine that is lost along with its disk.
     pub fn replace(&mut self, who: usize, down: u64) {
         self.kill(who, false);
         self.ids += 1;
@@ -367,7 +367,7 @@ impl World {
         self.after(down, Event::Rejoin { who });
     }
 
-    /// Asks a member to take this machine, as a wiped node does when it starts.
+    /// Asks a member to admit this machine, as a wiped node does at startup.
     pub fn rejoin(&mut self, who: usize) -> Result<(), Found> {
         if !self.machines[who].away || self.machines[who].gone {
             return Ok(());
@@ -382,7 +382,7 @@ impl World {
         let id = self.machines[who].id;
         let Some(up) = &self.machines[via].up else { return Ok(()) };
         let membership = up.cell.membership();
-        // What is only in a log may be cut off again.
+        // Check the applied state, because an uncommitted log entry may be truncated.
         let published = up.cell.published();
         if published.members().contains_key(&id) {
             return self.joined(who);
@@ -412,7 +412,7 @@ impl World {
         Ok(())
     }
 
-    /// A request was answered: whose it was decides what that means.
+    /// Dispatches a response to its requester.
     pub fn done(
         &mut self,
         who: usize,
@@ -429,7 +429,7 @@ impl World {
                 self.outside.push((ticket, result));
                 Ok(())
             }
-            // Its client has given up meanwhile; what it was told must hold all the same.
+            // The client has timed out, but the response must still be correct.
             None => match result {
                 Err(Failure::Refused(_) | Failure::TimedOut) => {
                     self.oracle.was_refused((self.machines[who].id, ticket))

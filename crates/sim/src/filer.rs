@@ -1,6 +1,6 @@
-//! Clients of small files, each with a cache, by the rules of [`synod_coord::file`],
-//! which the door and the real client use too. They read from their caches all the
-//! time, hear of writers from any member, early or late, and stand still now and then.
+//! Simulated file clients with caches, built on [`synod_coord::file`] like the server API and the
+//! real client. They read from their caches constantly, receive invalidations from any member with
+//! varying delay, and occasionally stall.
 
 use crate::client::PATIENCE_US;
 use crate::files::check_cached;
@@ -15,16 +15,16 @@ use synod_coord::file::{
 use synod_coord::{SessionClock, SessionState};
 use synod_mvcc::{Command, KeyRange, KeyValue, Outcome, RangeRequest};
 
-/// The nodes that there may be; the first is above the next two.
+/// The possible paths. The first is the parent of the next two.
 const PATHS: [&str; 4] = ["d", "d/0", "d/1", "e"];
-/// For how long a writer waits for caches, µs: longer than a session lives.
+/// Time a writer waits for cache invalidation, in µs. Longer than a session's TTL.
 const WAIT_US: u64 = 6_000_000;
-/// The time to live of a writer's marks, s.
+/// TTL of a writer's marks, in seconds.
 const MARKS_TTL_S: i64 = 8;
-/// How long a session in doubt is not given up, ms.
+/// Grace period of a session in jeopardy, in ms.
 const GRACE_MS: u64 = 2_000;
 
-/// What a request was for.
+/// The operation that a request performs.
 enum Ask {
     Open { lease: i64 },
     Renew { lease: i64 },
@@ -38,10 +38,10 @@ struct Busy {
     ask: Ask,
     start: u64,
     frontier: u64,
-    /// How far clocks had jumped when it began.
+    /// Total clock jump when the request began.
     jumped: u64,
     deadline: u64,
-    /// An answer that takes its time to the client: when it is there.
+    /// A delayed response and its arrival time.
     answer: Option<(u64, Outcome, i64)>,
 }
 
@@ -50,23 +50,23 @@ struct Session {
     clock: SessionClock,
 }
 
-/// See the file's header.
+/// A simulated file client.
 #[derive(Default)]
 pub struct Filer {
     session: Option<Session>,
     cache: Cache,
     busy: Option<Busy>,
-    /// Registrations that were given up, and when the servers are told.
+    /// Dropped registrations, with the time at which to release them on the servers.
     later: Vec<(u64, i64, Vec<Registration>)>,
-    /// A write under way, and until when it waits.
+    /// The write in progress and its deadline.
     writing: Option<(Writer, u64)>,
-    /// Reads that its caches answered.
+    /// Number of cache hits.
     pub cached: u64,
-    /// Reads and writes that came to an end.
+    /// Number of completed reads and writes.
     pub answered: u64,
-    /// Writes among them: none waits for ever.
+    /// Number of completed writes, to check that none waits forever.
     pub written: u64,
-    /// Takes nothing more up.
+    /// Whether it has stopped issuing requests.
     pub resting: bool,
 }
 
@@ -83,15 +83,15 @@ impl Filer {
         self.busy.is_some()
     }
 
-    /// A server's clock jumped: what was promised holds no more.
+    /// Drops the session and cache, because a server's clock jump voids their guarantees.
     pub fn jump(&mut self) {
         self.begin_anew();
     }
 
-    /// Without a session there is nothing to rely on.
+    /// Drops the session, and the cache that depends on it.
     fn begin_anew(&mut self) {
         self.session = None;
-        // Small, so that it is full now and then.
+        // Small enough to fill up occasionally.
         self.cache = Cache::new(CacheLimits { entries_max: 3, bytes_max: 1 << 20 });
     }
 
@@ -107,7 +107,7 @@ impl Filer {
 }
 
 impl World {
-    /// A client of files looks what to do next.
+    /// Runs a file client's next step.
     pub fn filer(&mut self, number: usize) -> Result<(), Found> {
         let stands_still = self.rng.one_in(100);
         let think = match stands_still {
@@ -144,7 +144,7 @@ impl World {
         Ok(())
     }
 
-    /// Nobody knows what became of the request.
+    /// Abandons the pending request.
     fn give_up_asking(&mut self, number: usize) {
         let filer = &mut self.filers[number];
         match filer.busy.take().map(|b| b.ask) {
@@ -163,7 +163,7 @@ impl World {
         }
     }
 
-    /// Sends a request whose answer nobody waits for, to any member.
+    /// Sends a request to any member without waiting for the response.
     fn tell(&mut self, command: Command) {
         let who = self.any_machine();
         self.tickets += 1;
@@ -173,7 +173,7 @@ impl World {
         self.input(who, CellInput::Propose { ticket, work });
     }
 
-    /// Tells the servers what was given up; now and then much later.
+    /// Releases registrations on the servers, sometimes after a long delay.
     fn release(&mut self, number: usize, lease: i64, registrations: Vec<Registration>) {
         if registrations.is_empty() {
             return;
@@ -216,8 +216,8 @@ impl World {
         Ok(found.map(|r| r.kvs).unwrap_or_default())
     }
 
-    /// As from the stream of a member: the marks that it has, on what this session has
-    /// registered there.
+    /// Simulates a member's invalidation stream: delivers its marks on the objects that this
+    /// session has registered.
     fn hear_of_writers(&mut self, number: usize, who: usize) -> Result<(), Found> {
         let Some(lease) = self.filers[number].lease() else { return Ok(()) };
         let marks = RangeRequest { range: mark_range(), ..RangeRequest::default() };
@@ -246,7 +246,7 @@ impl World {
         };
         let lease = session.lease;
         if session.clock.renew_at_ms() <= ms(now) {
-            // One that stands still in between may be too late.
+            // A client that stalls here may renew too late.
             let command = Command::LeaseRenew { ids: vec![lease], clock: 0 };
             self.ask_for(number, who, Ask::Renew { lease }, command);
             return Ok(());
@@ -336,7 +336,7 @@ impl World {
         self.input(who, CellInput::Propose { ticket, work });
     }
 
-    /// A request of a client of files was answered.
+    /// Handles the response to a file client's request.
     pub fn filer_done(
         &mut self,
         number: usize,
@@ -358,7 +358,7 @@ impl World {
             }
             Err(Failure::State(e)) => {
                 self.oracle.answered(id, frontier, &Err(e))?;
-                // There is no such session any more.
+                // The session no longer exists.
                 self.give_up_asking(number);
                 self.filers[number].begin_anew();
                 Ok(())
@@ -374,7 +374,7 @@ impl World {
         }
     }
 
-    /// What was answered, if the answer is there.
+    /// Processes the delayed response if it has arrived.
     fn hear_the_answer(&mut self, number: usize) -> Result<(), Found> {
         let now = self.now;
         let there = |b: &mut Busy| b.answer.as_ref().is_some_and(|(when, ..)| *when <= now);
@@ -413,7 +413,7 @@ impl World {
                 let (done, found) = registered_keys(result.clone()).ok_or_else(what)?;
                 let seen = looked(&object, &found).map_err(|e| ("files", e.to_string()))?;
                 filer.answered += 1;
-                // It was for a session that is given up: nobody relies on it.
+                // Ignore a fill for an abandoned session.
                 if filer.lease() == Some(lease) {
                     let safe = filer.is_safe(now);
                     let answer = done.then_some((revision, seen));

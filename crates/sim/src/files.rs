@@ -1,15 +1,15 @@
-//! What caches may tell.
+//! Cache coherence checker.
 //!
-//! **Checked here**: whatever a client reads from its cache is what the cell has
-//! agreed on at that moment: contents, names, and that there is nothing. So it is no
-//! older than any write that was acknowledged before the read began.
+//! **Checked here**: every cached read (contents, names or absence) matches the cell's committed
+//! state at that moment. It is therefore no older than any write acknowledged before the read
+//! began.
 
 use crate::model::Model;
 use crate::oracle::Found;
 use synod_coord::file::{Cached, Object, look, looked};
 use synod_mvcc::RangeResult;
 
-/// Compares what a cache tells with the model's present state.
+/// Compares a cached value with the model's current state.
 pub fn check_cached(object: &Object, told: &Cached, model: &Model) -> Result<(), Found> {
     let kvs = model.range(&look(object).range, i64::MAX);
     let found = RangeResult { count: kvs.len() as i64, more: false, kvs };

@@ -1,27 +1,26 @@
-//! Sessions by the clock of the real client ([`SessionClock`]): safe until their
-//! deadline, then in jeopardy, and given up when the grace is over. A client in jeopardy
-//! does nothing but try to renew; if the session turns out to live, it goes on with what
-//! it holds.
+//! Sessions driven by the real client's [`SessionClock`]: safe until the deadline, then in
+//! jeopardy, and abandoned when the grace period ends. A client in jeopardy only tries to renew. If
+//! the session is still alive, the client keeps what it holds.
 //!
-//! **Checked here**, by a second writing of the rules: nobody gives a session up before
-//! its grace is over, unless the cell says that it has ended, and nobody later; and who
-//! goes on after jeopardy still has its place in the lock's queue. That nobody relies on
-//! a session for too long is what [`crate::locks`] and the promises of leases check.
+//! **Checked here**, by an independent implementation of the rules: a client abandons its session
+//! exactly when the grace period ends, unless the cell reports earlier that it has ended; and a
+//! client that recovers from jeopardy keeps its position in the lock queue. [`crate::locks`] and
+//! the lease guarantees check that no client relies on a session for too long.
 
 use crate::holder::Lease;
 use crate::oracle::Found;
 use crate::world::World;
 use synod_coord::{SessionClock, SessionState};
 
-/// Longer than the election of a leader and the wait for an answer that is lost.
+/// Longer than a leader election plus the timeout for a lost response.
 const GRACE_US: u64 = 5_000_000;
 /// Times are rounded to ms.
 const ROUNDED_US: u64 = 1_000;
 
-/// A session's clock, and what it must come to.
+/// A session's clock, with the data needed to verify it.
 pub(crate) struct Graced {
     clock: SessionClock,
-    /// When the latest answered renewal was sent, µs.
+    /// Send time of the latest acknowledged renewal, in µs.
     sent: u64,
     ttl: i64,
 }
@@ -32,38 +31,38 @@ impl Graced {
         Graced { clock, sent, ttl }
     }
 
-    /// Until when the client relies on the session, µs.
+    /// Returns the time until which the client relies on the session, in µs.
     fn until(&self) -> u64 {
         self.clock.deadline_ms() * 1_000
     }
 
-    /// When it is to be given up: a hundredth of its time is left for clocks that differ.
+    /// Returns when the session must be abandoned, allowing 1% of the TTL for clock drift.
     fn given_up_at(&self) -> u64 {
         self.sent + self.ttl as u64 * 990_000 + GRACE_US
     }
 }
 
 impl Lease {
-    /// Whether nobody knows if it lives.
+    /// Returns whether the session is in jeopardy: it may or may not be alive.
     pub(crate) fn in_jeopardy(&self, now: u64) -> bool {
         self.until <= now && self.graced.is_some()
     }
 }
 
 impl World {
-    /// Some seeds have a grace. (Those that found bugs before there was one have none, and
-    /// stay what they were.)
+    /// Returns whether this seed uses a grace period. Older regression seeds do not, so they stay
+    /// reproducible.
     fn has_grace(&self) -> bool {
         matches!(self.scenario.seed % 8, 4 | 5)
     }
 
-    /// The clock of a session that was asked for at `start`; `None`: without a grace.
+    /// Returns the clock for a session requested at `start`, or `None` if it has no grace period.
     pub(crate) fn graced(&self, start: u64, jumped: u64, ttl: i64) -> Option<Graced> {
-        // What was measured across a jump says nothing.
+        // A measurement across a clock jump is meaningless.
         (self.has_grace() && jumped == self.oracle.jumped).then(|| Graced::new(start, ttl))
     }
 
-    /// Time has passed for a client's session.
+    /// Advances a client's session clock and checks when it expires.
     pub(crate) fn look_at_the_session(&mut self, number: usize) -> Result<(), Found> {
         let now = self.now;
         let lease = self.clients[number].holder.lease.as_mut();
@@ -89,8 +88,8 @@ impl World {
         Ok(())
     }
 
-    /// A renewal that was sent at `start` was answered: the session lives. Until when
-    /// it can be relied on; `None`: by the old rule.
+    /// Records a successful renewal that was sent at `start`. Returns the new deadline, or `None`
+    /// if the session has no grace period.
     pub(crate) fn answered_in_grace(
         &mut self,
         number: usize,
@@ -108,7 +107,7 @@ impl World {
         Some(graced.until())
     }
 
-    /// A client goes on after jeopardy, with what it holds.
+    /// Checks that a client recovering from jeopardy still holds its lock.
     pub(crate) fn goes_on(&mut self, number: usize) -> Result<(), Found> {
         self.graces += 1;
         let Some(taken) = self.clients[number].holder.held() else {

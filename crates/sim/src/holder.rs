@@ -1,6 +1,6 @@
-//! A client's session and the lock that it holds or waits for, by the steps of
-//! [`synod_coord::Acquisition`], which servers take for real clients. A client may stop
-//! for a while at any moment, and then go on as if it still held what it held.
+//! A client's session and the lock that it holds or waits for. Uses [`synod_coord::Acquisition`],
+//! as servers do for real clients. A client may pause at any moment and resume as if it still held
+//! its lock.
 
 use crate::client::{Pending, put};
 use crate::grace::Graced;
@@ -13,75 +13,75 @@ use synod_mvcc::{Command, Op, Outcome};
 
 const LOCKS: u64 = 2;
 
-/// What a client does about a lock.
+/// A client's lock operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Step {
-    /// Gives its session a guard, for a lock-delay.
+    /// Adds a guard lease to the session, for a lock-delay.
     Guard { guard: i64, ttl: i64 },
     /// Enters the queue.
     Enter { lock: u64, mode: Mode },
-    /// Becomes a candidate for the office, or another one.
+    /// Becomes an election candidate, or updates its candidacy.
     Stand { priority: i64, failing: bool },
     /// Registers as an instance of a service.
     Register,
-    /// Has agreed on what its place needs next.
+    /// Runs the next transaction that the acquisition needs.
     Run,
     /// Writes with its sequencer.
     Write,
-    /// The same, when it should have given up.
+    /// Writes with its sequencer after it should have given up the lock.
     LateWrite,
-    /// Gives the lock back, or leaves the queue.
+    /// Releases the lock, or leaves the queue.
     Leave,
 }
 
 pub(crate) struct Lease {
     pub id: i64,
     ttl: i64,
-    /// The client relies on it until then, µs.
+    /// Time until which the client relies on the lease, in µs.
     pub until: u64,
-    /// The guard, or 0.
+    /// ID of the guard lease, or 0.
     pub guard: i64,
     guard_ttl: i64,
     guard_until: u64,
-    /// A queue may know it already: then it gets no guard any more.
+    /// Whether a queue may already refer to the lease, in which case no guard can be added.
     used: bool,
-    /// Its clock, if it is given up after a grace only.
+    /// The session clock, if the session has a grace period.
     pub graced: Option<Graced>,
 }
 
-/// See the file's header.
+/// A client's session and lock state.
 #[derive(Default)]
 pub struct Holder {
     pub(crate) lease: Option<Lease>,
     pub(crate) taken: Option<Acquisition>,
-    /// What it held last and has lost.
+    /// Sequencer of the lock that it lost most recently.
     lost: Option<Sequencer>,
-    /// What it is in an election, and as an instance of a service.
+    /// Its state as an election candidate and service instance.
     pub(crate) office: Official,
 }
 
 impl Holder {
-    /// What it holds, as far as it knows.
+    /// Returns the lock that the client believes it holds.
     pub(crate) fn held(&self) -> Option<&Acquisition> {
         self.taken.as_ref().filter(|taken| taken.step == coord::Step::Held)
     }
 
-    /// Whether it holds the office, as far as it knows.
+    /// Returns whether the client believes it is the elected leader.
     pub(crate) fn in_office(&self, now: u64) -> bool {
         self.held().is_some_and(|t| t.place.name == OFFICE) && self.alive(now).is_some()
     }
 
-    /// Its session, if it can rely on it.
+    /// Returns the session if the client can rely on it.
     pub(crate) fn alive(&self, now: u64) -> Option<&Lease> {
         self.lease.as_ref().filter(|l| l.until > now)
     }
 
-    /// Whether it holds or held something.
+    /// Returns whether the client holds a lock or remembers a lost one.
     pub(crate) fn remembers(&self) -> bool {
         self.lost.is_some() || self.held().is_some()
     }
 
-    /// A queue may know its session from now on.
+    /// Notes that a queue may now refer to the session.
     pub(crate) fn lease_is_used(&mut self) {
         if let Some(lease) = &mut self.lease {
             lease.used = true;
@@ -109,14 +109,14 @@ impl Holder {
 }
 
 impl World {
-    /// Until when an answered renewal can be relied on: from when it was asked for,
-    /// with a margin for clocks that differ.
+    /// Returns the deadline that a renewal guarantees, measured from the request, with a margin for
+    /// clock drift.
     pub(crate) fn until(&self, pending: &Pending, ttl: i64) -> u64 {
         let until = pending.start + ttl as u64 * 950_000;
         until.saturating_sub(self.oracle.jumped - pending.jumped)
     }
 
-    /// What to do next about a lock; nothing but to wait if `None`.
+    /// Picks the next lock operation, or `None` to wait.
     pub(crate) fn next_step(&mut self, number: usize) -> Option<Step> {
         let unique = self.tickets as i64;
         let (lock, shared) = (self.rng.below(LOCKS), self.rng.one_in(3));
@@ -136,9 +136,9 @@ impl World {
                 Some(Step::Enter { lock, mode })
             }
             Some(coord::Step::Held) => Some(if leaves { Step::Leave } else { Step::Write }),
-            // Also if nobody knows what became of it.
+            // This also retries a transaction whose outcome is unknown.
             Some(coord::Step::Run(_)) => Some(Step::Run),
-            // Seldom, a waiter gives up.
+            // Occasionally a waiter gives up.
             Some(_) => (guards && leaves).then_some(Step::Leave),
         }
     }
@@ -182,7 +182,7 @@ impl World {
         })
     }
 
-    /// A client is about to give its place up.
+    /// Records that a client is about to release its lock or leave the queue.
     pub(crate) fn leaves(&mut self, number: usize) {
         if let Some(taken) = self.clients[number].holder.taken.take() {
             self.oracle.locks.gave_up(&taken.place.name, number as u64, false);
@@ -190,7 +190,7 @@ impl World {
         }
     }
 
-    /// A client's session is over, as far as it knows, and what it held is lost.
+    /// Ends the session on the client's side. Any lock that it held is lost.
     pub(crate) fn drop_lease(&mut self, number: usize) {
         let holder = &mut self.clients[number].holder;
         holder.lease = None;
@@ -202,7 +202,7 @@ impl World {
         holder.taken = None;
     }
 
-    /// A waiter looks, at any member, whether its turn has come.
+    /// Polls any member to see whether a waiter's turn has come.
     pub(crate) fn look_at_the_queue(&mut self, number: usize, who: usize) -> Result<(), Found> {
         let Some(mut taken) = self.clients[number].holder.taken.clone() else { return Ok(()) };
         if !matches!(taken.step, coord::Step::Look(_) | coord::Step::Wait(..)) {
@@ -218,20 +218,20 @@ impl World {
         self.goes_on_with(number, taken)
     }
 
-    /// A client's place has come so far.
+    /// Stores the new state of a client's acquisition.
     pub(crate) fn goes_on_with(&mut self, number: usize, taken: Acquisition) -> Result<(), Found> {
         let (holds, over) = (taken.step == coord::Step::Held, taken.is_over());
         self.clients[number].holder.taken = (!over).then_some(taken);
         if holds { self.granted(number) } else { Ok(()) }
     }
 
-    /// A client holds its lock from now on.
+    /// Records that a client now holds its lock.
     fn granted(&mut self, number: usize) -> Result<(), Found> {
         let now = self.now;
         let holder = &mut self.clients[number].holder;
         let Some(taken) = &mut holder.taken else { return Ok(()) };
         let Some(lease) = holder.lease.as_ref().filter(|l| l.until > now) else {
-            // It does not rely on that before it has renewed its session.
+            // The client must renew its session before relying on the lock.
             taken.step = coord::Step::Look(taken.token);
             return Ok(());
         };
@@ -239,7 +239,7 @@ impl World {
         self.oracle.locks.holds(&sequencer, number as u64, now, ends)
     }
 
-    /// A renewal was answered.
+    /// Handles the response to a renewal.
     pub(crate) fn renewed(
         &mut self,
         number: usize,
@@ -284,7 +284,7 @@ impl World {
         let holder = &mut self.clients[number].holder;
         match holder.held().map(Acquisition::sequencer) {
             Some(_) if goes_on => self.granted(number),
-            // It had given the lock up for lost in between.
+            // The client had already considered the lock lost.
             Some(sequencer) if relied <= now => {
                 self.oracle.locks.gave_up(&sequencer.name, number as u64, true);
                 (holder.lost, holder.taken) = (Some(sequencer), None);
@@ -295,7 +295,7 @@ impl World {
         }
     }
 
-    /// A step was answered.
+    /// Handles the response to a lock operation.
     pub(crate) fn stepped(
         &mut self,
         number: usize,

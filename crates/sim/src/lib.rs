@@ -1,23 +1,22 @@
-//! A whole cluster in one thread, on a simulated network, disk and clock, from
-//! one seed; with faults, clients, and checkers of what must hold.
+//! Deterministic simulation of a whole cluster in one thread. One seed drives a simulated network,
+//! disk and clock, along with faults, clients and invariant checkers.
 //!
-//! **Why a crate**: it binds the same cores that the host binds to a real
-//! machine (`cell`, and below it consensus, `mvcc` and the journal with its
-//! recovery) to simulated ones, and adds what no product code may know: the
-//! view from above.
+//! **Why a crate**: it runs the same cores as the host (`cell`, and below it consensus, `mvcc` and
+//! the journal with its recovery) on simulated machines, and adds a global view that product code
+//! must not have.
 //!
 //! **Invariants**
-//! - A run follows from its [`Scenario`] alone: the same scenario gives the
-//!   same run, event by event, on every machine.
-//! - What a fault may do is what the real world may do: unsynced sectors are
-//!   lost, torn or reordered, synced ones are not; clocks are monotonic.
-//! - A checker compares with what was promised (to a client, by a rule), never
-//!   with what the code under test believes.
+//! - A run depends only on its [`Scenario`]: the same scenario gives the same run, event by event,
+//!   on every machine.
+//! - Faults are realistic: unsynced sectors may be lost, torn or reordered, but synced ones may
+//!   not; clocks are monotonic.
+//! - A checker compares against what was promised (to a client, or by a rule), never against what
+//!   the code under test believes.
 //!
 //! **Must not know**: real time, files, threads, tokio, protobuf.
 //!
-//! **Caveats**: the doors' asynchronous shells (HTTP/2, streams) are not in it;
-//! the state is the store in memory, whose crash goes back to its last sync.
+//! **Caveats**: the asynchronous API layers (HTTP/2, streams) are not simulated. The state lives in
+//! the in-memory store, which a crash rolls back to its last sync.
 
 #[cfg(test)]
 mod catch_up;

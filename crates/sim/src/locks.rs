@@ -1,8 +1,8 @@
-//! What clients were promised by locks, and what became of their fenced writes.
+//! Checks lock guarantees and fenced writes.
 //!
-//! **Checked here**: nobody holds a lock beside one who relies on it alone; nor
-//! while a lock-delay keeps it closed; tokens grow; once a later holder has
-//! written, no earlier one does; who can rely on a lock can write.
+//! **Checked here**: nobody else holds a lock while an exclusive holder relies on it, or during a
+//! lock-delay; fencing tokens increase; once a later holder has written, no earlier one does; and a
+//! valid holder can write.
 
 use crate::oracle::Found;
 use std::collections::BTreeMap;
@@ -11,28 +11,28 @@ use synod_coord::{Mode, Sequencer};
 struct Holder {
     token: i64,
     mode: Mode,
-    /// The client relies on it until then, µs.
+    /// Time until which the client relies on the lock, in µs.
     until: u64,
-    /// If it is lost, nobody else gets it before then, µs.
+    /// End of the lock-delay if the lock is lost, in µs.
     closed: u64,
 }
 
-/// See the file's header.
+/// The lock checker.
 #[derive(Default)]
 pub struct Locks {
-    /// Lock and client -> how it holds, or held last.
+    /// Current or last hold, by lock and client.
     holders: BTreeMap<(Vec<u8>, u64), Holder>,
-    /// Lock and revision -> who wrote then.
+    /// The writer's token and mode, by lock and revision.
     writes: BTreeMap<(Vec<u8>, i64), (i64, Mode)>,
 }
 
-/// Two may not both have a lock at a time if one of them wants it alone.
+/// Returns whether two modes conflict.
 fn exclude(a: Mode, b: Mode) -> bool {
     a == Mode::Exclusive || b == Mode::Exclusive
 }
 
 impl Locks {
-    /// All clocks moved forward against the world.
+    /// Shortens all guarantees after a forward clock jump.
     pub fn jump(&mut self, by: u64) {
         for holder in self.holders.values_mut() {
             holder.until = holder.until.saturating_sub(by);
@@ -40,8 +40,8 @@ impl Locks {
         }
     }
 
-    /// A client holds a lock from now on and until then; `closed`: the end of the
-    /// lock-delay if it is lost.
+    /// Records that a client holds a lock from `now` to `until`. `closed` is the end of the
+    /// lock-delay if the lock is lost.
     pub fn holds(
         &mut self,
         s: &Sequencer,
@@ -72,8 +72,8 @@ impl Locks {
         Ok(())
     }
 
-    /// A client relies on a lock no more. `lost`: it was not given back, so the
-    /// lock-delay counts.
+    /// Records that a client no longer relies on a lock. `lost` means it was not released, so the
+    /// lock-delay applies.
     pub fn gave_up(&mut self, name: &[u8], client: u64, lost: bool) {
         if let Some(holder) = self.holders.get_mut(&(name.to_vec(), client)) {
             holder.until = 0;
@@ -83,7 +83,7 @@ impl Locks {
         }
     }
 
-    /// A fenced write was done at a revision.
+    /// Records a fenced write at a revision and checks the token order.
     pub fn wrote(&mut self, s: &Sequencer, revision: i64) -> Result<(), Found> {
         let (from, to) = ((s.name.clone(), 0), (s.name.clone(), i64::MAX));
         for ((_, at), (token, mode)) in self.writes.range(from..=to) {

@@ -1,11 +1,11 @@
-//! What members write into their logs, compared when it is written.
+//! Checks log entries as members write them.
 //!
 //! **Checked here**
-//! - Log matching: a ballot has one entry for a place; and with Raft and Zab it follows the same
-//!   entry wherever it is, so two logs that agree at a place agree before it.
-//! - Leader completeness: who begins to lead has all that was agreed on in earlier ballots, and
-//!   no later ballot has anything else in such a place. With Multi-Paxos, whose leaders need no
-//!   log without holes, the second is what counts: they propose what was chosen.
+//! - Log matching: a ballot has one entry per index. In Raft and Zab that entry has the same
+//!   predecessor everywhere, so two logs that agree at an index agree before it.
+//! - Leader completeness: a new leader has all entries committed in earlier ballots, and no later
+//!   ballot has a different entry at those indices. Multi-Paxos leaders may have holes in their
+//!   logs, so the second condition is the relevant one: they propose what was chosen.
 
 use crate::oracle::{FIRST_INDEX, Found};
 use bytes::Bytes;
@@ -15,42 +15,42 @@ use synod_consensus::{Entry, Protocol, RecordView};
 
 /// An entry that some member wrote.
 struct Written {
-    /// In which it was accepted: with Raft and Zab that of its proposal.
+    /// The ballot in which it was accepted. In Raft and Zab, the ballot of its proposal.
     ballot: u64,
     sum: u32,
-    /// Ballot of the entry before it; 0: not known.
+    /// Ballot of the preceding entry, or 0 if unknown.
     before: u64,
 }
 
-/// An entry that was agreed on.
+/// A committed entry.
 struct Chosen {
     term: u64,
-    /// It was agreed on in this ballot, or an earlier one.
+    /// It was committed in this ballot or earlier.
     by: u64,
 }
 
-/// See the file's header.
+/// The log checker.
 #[derive(Default)]
 pub struct Logs {
     /// By index.
     written: Vec<Vec<Written>>,
     /// From [`FIRST_INDEX`] on.
     chosen: Vec<Chosen>,
-    /// Ballots of the entries in each member's log, by index; 0: not known.
+    /// Ballots of the entries in each member's log, by index; 0 if unknown.
     held: BTreeMap<NodeId, Vec<u64>>,
 }
 
 impl Logs {
-    /// An entry was applied by a member that is in ballot `by`: it was agreed on by then.
+    /// Records that a member in ballot `by` applied an entry, which was thus committed by then.
     pub fn agreed(&mut self, index: u64, term: u64, by: u64) {
         if index == FIRST_INDEX + self.chosen.len() as u64 {
-            // Who applied the one before may have been in a later ballot.
+            // The member that applied the previous entry may have been in a later ballot.
             let by = self.chosen.last().map_or(by, |last| last.by.max(by));
             self.chosen.push(Chosen { term, by });
         }
     }
 
-    /// A process begins, with these records and a state that has applied so much.
+    /// Records a process start with these journal records and this applied index.
     pub fn starts(&mut self, who: NodeId, applied: u64, records: &[Bytes]) -> Result<(), Found> {
         self.held.remove(&who);
         for record in records {
@@ -58,13 +58,13 @@ impl Logs {
             let record = record.map_err(|e| ("codec", format!("a record of {who}: {e}")))?;
             self.wrote(who, &record)?;
         }
-        // The state may have come by a snapshot that the journal does not know of.
+        // The state may come from a snapshot that the journal does not reflect.
         let held = self.held.entry(who).or_default();
         held.iter_mut().take(applied as usize + 1).for_each(|ballot| *ballot = 0);
         Ok(())
     }
 
-    /// A member writes a record.
+    /// Checks a record that a member writes.
     pub fn wrote(&mut self, who: NodeId, record: &RecordView) -> Result<(), Found> {
         let held = self.held.entry(who).or_default();
         held.truncate(record.void_from.map_or(usize::MAX, |from| from as usize));
@@ -87,7 +87,7 @@ impl Logs {
         Ok(())
     }
 
-    /// A member that has applied so much begins to lead a ballot, with `first` as its first entry.
+    /// Checks a new leader, given its first own entry's index and its applied index.
     pub fn leads(&self, who: NodeId, term: u64, first: u64, applied: u64) -> Result<(), Found> {
         let earlier = self.chosen.partition_point(|c| c.by < term) as u64 + FIRST_INDEX;
         if first < earlier {
@@ -111,7 +111,7 @@ fn at(chosen: &[Chosen], index: u64) -> Option<&Chosen> {
     chosen.get(index.checked_sub(FIRST_INDEX)? as usize)
 }
 
-/// Compares an entry with what others wrote in its place.
+/// Compares an entry with what other members wrote at its index.
 fn matches(
     all: &mut Vec<Written>,
     who: NodeId,

@@ -19,20 +19,20 @@ use synod_mvcc::{
 };
 use synod_wal::{Journal, JournalError, Options, ReadPlan, Retention, SegmentIndex};
 
-/// The least time to live of a lease, s.
+/// Minimum lease TTL, in seconds.
 pub const TTL_MIN: i64 = 1;
 const SEGMENT_BYTES: u64 = 32 << 10;
-/// Most segments kept for peers that catch up.
+/// Maximum number of segments kept for peers that are catching up.
 const BACKLOG_SEGMENTS_MAX: u64 = 64;
 const CELL: u32 = 1;
 
-/// What the journal is asked.
+/// A request to the journal.
 pub enum Job {
     Write { seq: WriteSeq, record: Bytes, span: Option<(u64, u64)>, last: u64 },
     Forget { upto: u64 },
 }
 
-/// A process that runs.
+/// A running process.
 pub struct Up {
     pub id: NodeId,
     pub cell: Cell<MemStore>,
@@ -40,22 +40,22 @@ pub struct Up {
     retention: Retention,
     pub segments: SegmentIndex,
     disk: SimDisk,
-    /// Reads for peers that are planned, and run later: segments may go meanwhile.
+    /// Reads planned for peers. They run later, so their segments may be gone by then.
     pub journal_reads: VecDeque<(NodeId, ReadPlan)>,
     pub jobs: VecDeque<Job>,
-    /// What the sync in flight will make durable.
+    /// Jobs that the in-flight sync will make durable.
     pub batch: Vec<Job>,
     pub inbox: Vec<CellInput>,
     pub out: Vec<CellOutput>,
-    /// A turn is scheduled.
+    /// Whether a turn is scheduled.
     pub woken: bool,
     pub paused: bool,
     pub syncing: Option<(u64, Syncer)>,
-    /// A long command, and the state that takes it in.
+    /// A long command, with the state that it applies to.
     pub work: Option<LongWork<MemStore>>,
-    /// Its time is over: the next turn gets the state back.
+    /// Whether the long command has finished. The next turn gets the state back.
     pub worked: bool,
-    /// For snapshots, not told yet.
+    /// Snapshot pieces that were read but not yet delivered.
     pub read: VecDeque<SnapshotPieces>,
     pub hub: Hub,
 }
@@ -70,7 +70,7 @@ pub struct Clock {
 
 impl Clock {
     pub fn draw(rng: &mut Rng, drifts: bool) -> Clock {
-        // Rates from 1 to 1.004 of the world's: a hundred times a quartz.
+        // Runs up to 0.4% fast, a hundred times the drift of a quartz clock.
         let ppm = if drifts { rng.below(4_000) } else { 0 };
         Clock { offset: rng.below(1 << 40), ppm, jumped: 0 }
     }
@@ -88,48 +88,48 @@ pub struct Machine {
     pub number: usize,
     pub id: NodeId,
     pub disk: SimDisk,
-    /// The state while no process has it.
+    /// The state while no process is running.
     store: Option<MemStore>,
     pub up: Option<Up>,
     pub clock: Clock,
-    /// Processes that ran so far.
+    /// Number of process starts so far.
     pub lives: u64,
-    /// One of the first members; `false` for one that joined later.
+    /// Whether it is an initial member.
     founder: bool,
-    /// How long a sync takes at least, µs.
+    /// Minimum sync latency, in µs.
     pub sync_us: u64,
-    /// A bit was flipped, or a write went astray: damage is no surprise.
+    /// Whether corruption or a misdirected write was injected, so journal damage is expected.
     pub rotted: bool,
-    /// What of its state cannot be read.
+    /// The unreadable parts of its state.
     pub rot: Rot,
-    /// Until when something may come of a read while there was rot, µs.
+    /// Time until which a read of corrupt state may still complete, in µs.
     pub rot_met_until: u64,
-    /// In which the program writes the journal.
+    /// The journal format version that the process writes.
     version: u32,
     /// It lost its disk and is not yet a member again.
     pub away: bool,
     /// It is being removed.
     pub retiring: bool,
-    /// It is a member for a while only.
+    /// It is a temporary member.
     pub guest: bool,
-    /// It was removed, and does not come back.
+    /// It was removed permanently.
     pub gone: bool,
-    /// It came back after that, and is to be promoted.
+    /// It is joining as a learner and awaits promotion.
     pub joining: bool,
     /// It stays down until the last fault ends.
     pub held_down: bool,
-    /// An old copy of its data, which is to come back.
+    /// An old copy of its data, to be restored later.
     pub copy: Option<Copy>,
-    /// Its data are such a copy.
+    /// Whether it runs on such a restored copy.
     pub is_copy: bool,
 }
 
-/// How long a read for a snapshot takes at most, µs.
+/// Maximum duration of a snapshot read, in µs.
 pub const READ_US_MAX: u64 = 20_100;
 
-/// Why a process did not start.
+/// The reason a process did not start.
 pub enum NoStart {
-    /// The journal says that it is damaged.
+    /// The journal reports corruption.
     Damaged(String),
     /// It cannot read or write its disk now.
     Disk(String),
@@ -142,13 +142,13 @@ pub fn peer_url(number: usize) -> Vec<String> {
     vec![format!("machine-{number}")]
 }
 
-/// Small ones, so that every bound is met; and different from seed to seed.
+/// Returns limits that vary by seed and are small enough for runs to hit them all.
 pub fn limits(scenario: &Scenario) -> CellLimits {
     let seed = scenario.seed;
     let steady = !scenario.faults.has(crate::scenario::Fault::Clock);
     let drifts = scenario.faults.has(crate::scenario::Fault::Drift);
     let pick = |of: [usize; 3], salt: u64| of[Rng::new(seed ^ salt).below(3) as usize];
-    // The state is a few KiB: a snapshot of it is to have many pieces.
+    // The state is only a few KiB, but its snapshot should have many pieces.
     let pieces = if is_newer(seed) { pick([64, 300, 2 << 10], 5) } else { 256 << 10 };
     let long_keys = if is_newer(seed) { pick([3, 20, 1_000], 6) } else { 1_000 };
     CellLimits {
@@ -159,9 +159,9 @@ pub fn limits(scenario: &Scenario) -> CellLimits {
             uncommitted_bytes_max: 16 << 10,
             retained_entries_max: pick([20, 150, 2_000], 3),
             retained_bytes_max: 64 << 10,
-            // They assume clocks that differ in rate by little, and do not jump.
+            // Lease reads assume little clock drift and no jumps.
             lease_reads: steady && pick([0, 1, 1], 4) == 1,
-            // With clocks that drift the bound is near what they do.
+            // With drifting clocks, keep the bound close to the actual drift.
             lease_drift_percent: if drifts { 1 } else { 10 },
             ..Limits::default()
         },
@@ -203,13 +203,13 @@ impl Machine {
         }
     }
 
-    /// Copies its data, which no process has now.
+    /// Copies the machine's data. Its process must be stopped.
     pub fn copy_data(&mut self, others: Vec<u64>) {
         let Some(store) = self.store.as_ref().map(MemStore::copy) else { return };
         self.copy = Some(Copy { id: self.id, disk: self.disk.copy(), store, others });
     }
 
-    /// Its data are that copy from now on.
+    /// Replaces the machine's data with the copy.
     pub fn use_copy(&mut self, copy: Copy) {
         self.disk = copy.disk;
         self.rot = copy.store.rot();
@@ -217,7 +217,7 @@ impl Machine {
         self.is_copy = true;
     }
 
-    /// The state rots no more. What was read meanwhile may still come.
+    /// Ends state corruption. Reads already in flight may still fail.
     pub fn end_rot(&mut self, now: u64) {
         if self.rot.is_set() {
             self.rot.set(0, 0);
@@ -225,17 +225,17 @@ impl Machine {
         }
     }
 
-    /// Whether its state may be found unreadable now.
+    /// Returns whether a read of the state may fail now.
     pub fn is_rotten(&self, now: u64) -> bool {
         self.rot.is_set() || now <= self.rot_met_until
     }
 
-    /// From its next start on, its program writes the other of the journal's versions.
+    /// Switches to the other journal format version from the next start on.
     pub fn change_version(&mut self) {
         self.version = synod_wal::VERSION_OLDEST + synod_wal::VERSION - self.version;
     }
 
-    /// A new disk, and so a new member.
+    /// Gives the machine an empty disk and a new member ID.
     pub fn lose_everything(&mut self, id: NodeId) {
         self.up = None;
         self.disk = SimDisk::default();
@@ -250,7 +250,7 @@ impl Machine {
         self.away = true;
     }
 
-    /// Gives the journal's records.
+    /// Starts the process and returns the journal's records.
     pub fn start(
         &mut self,
         scenario: &Scenario,
@@ -323,14 +323,14 @@ impl Machine {
         Ok(records)
     }
 
-    /// The process ends; with it what was not durable. `power`: the whole
-    /// machine goes down, so that what was being written is torn.
+    /// Kills the process, losing everything not durable. With `power`, the whole machine goes down
+    /// and in-flight writes are torn.
     pub fn crash(&mut self, rng: &mut Rng, power: bool) {
         let Some(mut up) = self.up.take() else { return };
         if power {
             if !up.batch.is_empty() {
                 self.disk.cut_power_after(rng.below(4));
-                // What it says does not matter any more.
+                // The result no longer matters.
                 let _ = up.write_batch();
             }
             self.disk.lose_power(rng);
@@ -348,7 +348,7 @@ impl Machine {
     }
 }
 
-/// The state that all first members begin with: index 1.
+/// Creates the initial members' state, at index 1.
 fn found(state: &mut State<MemStore>, scenario: &Scenario) -> Result<(), StoreError> {
     state.bootstrap((0..scenario.founders()).map(|n| MemberInfo {
         id: NodeId(n + 1),
@@ -365,20 +365,20 @@ fn found(state: &mut State<MemStore>, scenario: &Scenario) -> Result<(), StoreEr
     state.store_mut().sync()
 }
 
-/// Hashes are compared at every so many revisions.
+/// Number of revisions between hash comparisons.
 const MILESTONE: i64 = 64;
 
 impl Up {
-    /// What HashKV says of the last revision that is a milestone, if one is among these.
+    /// Returns the HashKV of the last milestone revision in `made`, if any.
     pub fn hash_of_a_milestone(&self, made: &[Revision]) -> Result<Option<HashKv>, Found> {
         let last = made.iter().rev().map(|r| r.revision).find(|r| r % MILESTONE == 0);
         let Some(revision) = last else { return Ok(None) };
         let hash = self.cell.reader().published().hash_kv(revision);
-        // It may have been compacted at once.
+        // The revision may already be compacted.
         hash.map(Result::ok).map_err(|e| ("store", e.to_string()))
     }
 
-    /// Begins a sync of everything that waits; says whether there is something.
+    /// Moves all queued jobs into a new batch. Returns whether a batch was started.
     pub fn begin_batch(&mut self) -> bool {
         if self.batch.is_empty() {
             self.batch.extend(self.jobs.drain(..));
@@ -387,7 +387,7 @@ impl Up {
         false
     }
 
-    /// Ends it: one append, then what may be forgotten.
+    /// Completes the batch with one append, then drops obsolete segments.
     pub fn write_batch(&mut self) -> Result<Option<WriteSeq>, JournalError> {
         let batch = std::mem::take(&mut self.batch);
         let (mut done, mut last, mut forget) = (None, 0, None);
@@ -420,7 +420,7 @@ impl Up {
         Ok(done)
     }
 
-    /// Runs the oldest read for a peer, and gives the cell's answer.
+    /// Runs the oldest read for a peer and returns the result as a cell input.
     pub fn read_journal(&mut self) -> Option<CellInput> {
         let (to, plan) = self.journal_reads.pop_front()?;
         let records = plan.read(&mut self.disk, self.id.0).unwrap_or_default();

@@ -1,5 +1,5 @@
-//! An operator who removes a member, the leader too, and has the machine join again under a new
-//! id: as a learner first, and promoted when it is in sync.
+//! Simulates an operator who removes a member, possibly the leader, and re-adds the machine under a
+//! new ID. It joins as a learner and is promoted once in sync.
 
 use crate::machine::Machine;
 use crate::oracle::Found;
@@ -10,16 +10,16 @@ use synod_cell::{CellInput, Work};
 use synod_consensus::Change;
 use synod_mvcc::Command;
 
-/// How often the operator asks again, µs.
+/// The operator's retry interval, in µs.
 const AGAIN_US: u64 = 500_000;
 
 impl World {
-    /// The machines that are members, or are to be.
+    /// Returns the machines that are or will be members.
     pub fn wanted(&self) -> impl Iterator<Item = &Machine> {
         self.machines.iter().filter(|m| !m.gone)
     }
 
-    /// A cluster that grows: some machines join later than the others, and leave again.
+    /// Schedules the non-founding machines to join late and leave again.
     pub fn invite(&mut self) {
         for who in self.scenario.founders() as usize..self.machines.len() {
             self.ids += 1;
@@ -33,7 +33,7 @@ impl World {
         }
     }
 
-    /// A guest is to go, as soon as nothing else is under way.
+    /// Removes a temporary member as soon as no other change is in progress.
     pub fn leave(&mut self, who: usize) {
         if self.calm || self.machines[who].gone {
             return;
@@ -44,7 +44,7 @@ impl World {
         }
     }
 
-    /// A member is to go; `leader`: whoever leads, instead.
+    /// Starts removing member `who`, or the current leader if `leader` is set.
     pub fn retire(&mut self, who: usize, leader: bool) {
         let who = self.leader().filter(|_| leader).unwrap_or(who);
         if self.may_lose(who) {
@@ -54,10 +54,11 @@ impl World {
         }
     }
 
-    /// Asks for the removal until it is done; then the machine comes back as another member.
+    /// Retries the removal until it succeeds. The machine then rejoins as a new member, unless it
+    /// is a guest.
     pub fn retire_on(&mut self, who: usize) -> Result<(), Found> {
         let id = self.machines[who].id;
-        // One that was cut off may lack it since it never heard of it.
+        // A partitioned node may lack the member only because it never learned of it.
         let lacks = |m: &&Machine| {
             let state = m.up.as_ref().map(|up| up.cell.published());
             m.number != who && state.is_some_and(|s| !s.members().contains_key(&id))
@@ -83,8 +84,9 @@ impl World {
         Ok(())
     }
 
-    /// Asks for the promotion of a member whenever it does not vote: also when it seemed to, and
-    /// what all had taken came to nothing. Ends with the member: its machine may carry another.
+    /// Requests a member's promotion whenever it is not a voter, including when an apparent
+    /// promotion was rolled back. Stops when the member is gone, since its machine may then host
+    /// another.
     pub fn promote(&mut self, who: usize, id: NodeId) {
         let machine = &self.machines[who];
         if machine.id != id || machine.gone || machine.retiring {
@@ -104,7 +106,7 @@ impl World {
         self.after(AGAIN_US, Event::Promote { who, id });
     }
 
-    /// To any member that runs; nobody waits for the answer.
+    /// Proposes a change at any running member without waiting for the response.
     fn propose_change(&mut self, change: Change, commands: Vec<bytes::Bytes>) {
         let ups = self.machines.iter().filter(|m| m.up.is_some() && !m.away);
         let ups: Vec<(usize, NodeId)> = ups.map(|m| (m.number, m.id)).collect();

@@ -1,5 +1,5 @@
-//! The keyspace as its documentation describes it, written a second time and
-//! as simply as can be: what `mvcc` is compared with, answer by answer.
+//! A minimal reference model of the documented keyspace. Every response from `mvcc` is compared
+//! with it.
 
 use crate::rights::Rights;
 use bytes::Bytes;
@@ -16,11 +16,11 @@ struct Lease {
     expiry: u64,
 }
 
-/// What a key was from which revision on, oldest first; `None`: deleted.
+/// A key's versions by revision, oldest first. `None` is a tombstone.
 type Versions = Vec<(i64, Option<KeyValue>)>;
 
 fn as_of(versions: &Versions, revision: i64) -> Option<&KeyValue> {
-    // Mostly it is the present that is asked for.
+    // Search backwards, since most lookups are for the latest revision.
     let after = versions.iter().rev().take_while(|(r, _)| *r > revision).count();
     versions.get((versions.len() - after).checked_sub(1)?)?.1.as_ref()
 }
@@ -33,14 +33,14 @@ pub struct Model {
     leases: BTreeMap<i64, Lease>,
     clock: u64,
     ttl_min: i64,
-    /// Every revision that was made, from 2 on.
+    /// Every revision, starting at 2.
     pub revisions: Vec<Revision>,
-    /// Leases that the last command ended because of their time.
+    /// Leases that the last command expired.
     pub expired: Vec<i64>,
     pub rights: Rights,
 }
 
-/// Where a range begins and ends among keys in order.
+/// Converts a key range to map bounds.
 fn bounds(range: &KeyRange) -> (Bound<&[u8]>, Bound<&[u8]>) {
     let from = Bound::Included(&range.key[..]);
     match &range.end[..] {
@@ -52,7 +52,7 @@ fn bounds(range: &KeyRange) -> (Bound<&[u8]>, Bound<&[u8]>) {
 }
 
 impl Model {
-    /// `writers`: as many users have rights of their own.
+    /// Creates a model with `writers` users, each with its own permission.
     pub fn new(ttl_min: i64, writers: u64) -> Model {
         Model {
             revision: 1,
@@ -79,17 +79,17 @@ impl Model {
         !self.leases.is_empty()
     }
 
-    /// What a revision changed; `None` before the first and after the last.
+    /// Returns a revision's changes, or `None` if it is out of range.
     pub fn at(&self, revision: i64) -> Option<&Revision> {
         self.revisions.get(usize::try_from(revision - 2).ok()?)
     }
 
-    /// The pair of a key as of a revision.
+    /// Returns a key's key-value pair as of a revision.
     pub fn get(&self, key: &[u8], revision: i64) -> Option<&KeyValue> {
         as_of(self.keys.get(key)?, revision)
     }
 
-    /// The pairs of a range as of a revision.
+    /// Returns a range's key-value pairs as of a revision.
     pub fn range(&self, range: &KeyRange, revision: i64) -> Vec<KeyValue> {
         let versions = self.keys.range::<[u8], _>(bounds(range)).map(|(_, versions)| versions);
         versions.filter_map(|v| as_of(v, revision)).cloned().collect()
@@ -105,7 +105,7 @@ impl Model {
 
     fn publish(&mut self, mut events: Vec<Event>) {
         if !events.is_empty() {
-            // What was there before the whole revision, if the key is older than it.
+            // `prev` is the value before the whole revision, if the key predates it.
             for event in &mut events {
                 let old = event.deleted || event.kv.create_revision <= self.revision;
                 event.prev = self.get(&event.kv.key, self.revision).cloned().filter(|_| old);
@@ -181,7 +181,7 @@ impl Model {
                 self.rights.change(change).map_err(Error::Users)?;
                 Ok(Outcome::Done)
             }
-            // A simulated cluster has one cell, and none is checked twice.
+            // A simulated cluster has one cell, and `Checked` is never nested.
             Command::Checked { .. }
             | Command::Cells(_)
             | Command::Part(_)
@@ -193,7 +193,7 @@ impl Model {
         }
     }
 
-    /// Each lease whose time is up loses its keys in a revision of its own.
+    /// Deletes each expired lease's keys in a separate revision.
     fn expire(&mut self, ids: &[i64], clock: u64) {
         for id in ids {
             if self.leases.get(id).is_some_and(|l| l.expiry <= clock) {
@@ -215,7 +215,7 @@ impl Model {
         }
     }
 
-    /// The pair now, the writes of the running command included.
+    /// Returns the current key-value pair, including the running command's writes.
     fn now(&self, key: &[u8]) -> Option<&KeyValue> {
         self.get(key, i64::MAX)
     }
@@ -279,8 +279,8 @@ impl Model {
         pairs.iter().all(|kv| compare(c, kv))
     }
 
-    /// Where the simulated clients nest transactions, no condition rests on what the
-    /// same transaction writes before it.
+    /// Runs a transaction. In the simulated clients' nested transactions, no condition depends on
+    /// an earlier write of the same transaction.
     fn txn(&mut self, txn: &TxnRequest, events: &mut Vec<Event>) -> Result<TxnResult, Error> {
         let succeeded = txn.compare.iter().all(|c| self.holds(c));
         let ops = if succeeded { &txn.success } else { &txn.failure };

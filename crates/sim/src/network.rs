@@ -1,18 +1,17 @@
-//! The network: which links carry what, and how long it takes. Links keep their
-//! order unless a storm says otherwise.
+//! The simulated network: connectivity and latency. Links preserve order except during a storm.
 
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::Rng;
 
-/// Links by (from, to) machine numbers; times in µs.
+/// Link state, keyed by (from, to) machine numbers. Times are in µs.
 #[derive(Default)]
 pub struct Network {
     cut: BTreeSet<(usize, usize)>,
     slow: BTreeMap<(usize, usize), u64>,
     storm: Option<(u64, u64, u64)>,
-    /// When the last message of a link arrives: later ones do not overtake it.
+    /// Arrival time of each link's last message, which later messages cannot overtake.
     last: BTreeMap<(usize, usize), u64>,
-    /// When the connection was closed: what was sent before does not arrive any more.
+    /// Time at which each connection closed. Messages sent earlier are dropped.
     closed: BTreeMap<(usize, usize), u64>,
 }
 
@@ -25,13 +24,13 @@ impl Network {
         self.cut.remove(&(from, to));
     }
 
-    /// Cuts all links but those that `keeps`; the others are mended.
+    /// Restores the links that `keeps` accepts and cuts all others.
     pub fn keep_only(&mut self, machines: usize, keeps: impl Fn(usize, usize) -> bool) {
         let pairs = (0..machines).flat_map(|a| (0..machines).map(move |b| (a, b)));
         self.cut = pairs.filter(|(a, b)| a != b && !keeps(*a, *b)).collect();
     }
 
-    /// A connection closes, with all that is on its way; the next one begins.
+    /// Closes a connection, dropping in-flight messages, and opens a new one.
     pub fn close(&mut self, now: u64, a: usize, b: usize) {
         for link in [(a, b), (b, a)] {
             self.closed.insert(link, now);
@@ -39,7 +38,7 @@ impl Network {
         }
     }
 
-    /// Whether what was sent then was lost with its connection.
+    /// Returns whether a message sent at `sent` was lost with its connection.
     pub fn was_closed(&self, from: usize, to: usize, sent: u64) -> bool {
         self.closed.get(&(from, to)).is_some_and(|at| sent <= *at)
     }
@@ -65,7 +64,7 @@ impl Network {
         !self.cut.contains(&(from, to))
     }
 
-    /// When copies of a message sent now arrive.
+    /// Returns the arrival times of a message sent now and of its duplicate, if any.
     pub fn send(&mut self, now: u64, from: usize, to: usize, rng: &mut Rng) -> [Option<u64>; 2] {
         if !self.carries(from, to) {
             return [None, None];

@@ -1,10 +1,9 @@
-//! An office that clients stand for, by the rules of [`synod_coord`]: candidates with
-//! priorities that are healthy or failing, and the instances of a service that are
-//! active while they are in office.
+//! A leader election among clients, built on [`synod_coord`]. Candidates have priorities and are
+//! healthy or failing. A service instance is active while it is the leader.
 //!
-//! **Checked here**: whoever was elected was the best healthy candidate at that
-//! revision, by a second writing of the rule; no two instances are active at a time;
-//! and all that are registered are of one mode, each with a session of its own.
+//! **Checked here**: the winner was the best healthy candidate at that revision, by an independent
+//! implementation of the rule; no two instances are active at once; and all registered instances
+//! have the same mode and distinct sessions.
 
 use crate::holder::Step;
 use crate::model::Model;
@@ -18,21 +17,20 @@ use synod_coord::{
 };
 use synod_mvcc::{Command, KeyValue, MemView, Published, PutRequest, RangeRequest, TxnRequest};
 
-/// The office's name.
+/// The election's name.
 pub(crate) const OFFICE: &[u8] = b"office";
-/// The service whose active instance has it.
+/// The service whose active instance is the leader.
 const SERVICE: &str = "served";
-/// What stands in the key of who was elected; others may enter the queue too, as
-/// etcd's clients do.
+/// The value in an elected leader's key. Others may enter the queue too, as etcd's clients do.
 const ELECTED: &[u8] = b"elected";
 
-/// A client as a candidate, and as an instance of a service.
+/// A client's state as a candidate and service instance.
 pub(crate) struct Official {
     role: Role,
     healthy: bool,
-    /// It was found to be the best, and can take the office.
+    /// The acquisition to run, if the client was found to be the best candidate.
     chance: Option<Acquisition>,
-    /// By which it is registered, as its service was seen.
+    /// The registration transaction, based on the client's last view of the service.
     pub registers: Option<TxnRequest>,
 }
 
@@ -43,35 +41,35 @@ impl Default for Official {
     }
 }
 
-/// All pairs whose keys begin so.
+/// Returns all key-value pairs with this prefix.
 fn below(published: &Published<MemView>, prefix: &[u8]) -> Result<Vec<KeyValue>, Found> {
     let all = RangeRequest { range: prefix_range(prefix), ..RangeRequest::default() };
     let found = published.range(&all).map_err(|e| ("store", e.to_string()))?;
     Ok(found.map(|r| r.kvs).unwrap_or_default())
 }
 
-/// Who is in a queue and who stands, at a revision.
+/// A queue's contenders and candidates at a revision.
 type Office = (Vec<Contender>, Vec<Candidate>, i64);
 
-/// Which instances are active.
+/// Tracks the active instances.
 #[derive(Default)]
 pub struct Active {
-    /// Client -> it stops by then at the latest, µs.
+    /// The latest time at which each client stops serving, in µs.
     until: BTreeMap<usize, u64>,
 }
 
 impl Active {
-    /// All clocks moved forward against the world.
+    /// Shortens all deadlines after a forward clock jump.
     pub fn jump(&mut self, by: u64) {
         self.until.values_mut().for_each(|until| *until = until.saturating_sub(by));
     }
 
-    /// It is not active any more.
+    /// Records that a client is no longer active.
     pub fn rests(&mut self, client: usize) {
         self.until.remove(&client);
     }
 
-    /// It is active now, and until then unless it stops before.
+    /// Records that a client is active until `until` at the latest, and checks that no other is.
     fn serves(&mut self, client: usize, now: u64, until: u64) -> Result<(), Found> {
         let other = self.until.iter().find(|(c, until)| **c != client && **until > now);
         if let Some((other, until)) = other {
@@ -84,7 +82,7 @@ impl Active {
     }
 }
 
-/// If the latest revision made somebody the leader: nobody better stood before it.
+/// Checks that a leader elected in the latest revision was the best candidate.
 pub fn the_best_was_elected(model: &Model) -> Result<(), Found> {
     let revision = model.revision();
     let Some(made) = model.at(revision) else { return Ok(()) };
@@ -118,7 +116,7 @@ pub fn the_best_was_elected(model: &Model) -> Result<(), Found> {
     }
 }
 
-/// If the latest revision registered an instance: it fits to the others.
+/// Checks that an instance registered in the latest revision is consistent with the others.
 pub fn instances_fit(model: &Model) -> Result<(), Found> {
     let (all, revision) = (prefix_range(instance_key(SERVICE, "").as_bytes()), model.revision());
     let made = model.at(revision).map_or(&[][..], |made| &made.events);
@@ -135,7 +133,7 @@ pub fn instances_fit(model: &Model) -> Result<(), Found> {
     Ok(())
 }
 
-/// The smaller is the greater.
+/// An integer with reversed ordering.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Reversed(i64);
 
@@ -152,13 +150,13 @@ impl PartialOrd for Reversed {
 }
 
 impl World {
-    /// Some seeds have an election. (Those that found bugs before there was one have
-    /// none, and stay what they were.)
+    /// Returns whether this seed has an election. Older regression seeds do not, so they stay
+    /// reproducible.
     fn has_election(&self) -> bool {
         matches!(self.scenario.seed % 8, 2 | 4 | 5)
     }
 
-    /// What to do next about the office, if anything.
+    /// Picks the next election operation, if any.
     pub(crate) fn office_step(&mut self, number: usize) -> Option<Step> {
         if !self.has_election() {
             return None;
@@ -169,7 +167,7 @@ impl World {
         let holder = &mut self.clients[number].holder;
         holder.lease.as_ref()?;
         if let Some(taken) = &holder.taken {
-            // Who may not serve gives the office back.
+            // A leader that must not serve resigns.
             let in_office = holder.in_office(now) && taken.place.name == OFFICE;
             let rests = in_office && holder.office.role.duty(now / 1_000) == Duty::Rest;
             return rests.then_some(Step::Leave);
@@ -185,7 +183,7 @@ impl World {
         stands.then_some(Step::Stand { priority, failing })
     }
 
-    /// Has a client stand for the office; `None`: it has no session.
+    /// Returns the command that makes a client a candidate, or `None` if it has no session.
     pub(crate) fn stand(&mut self, number: usize, priority: i64, failing: bool) -> Option<Command> {
         let holder = &mut self.clients[number].holder;
         let session = holder.lease.as_ref()?.id;
@@ -196,7 +194,7 @@ impl World {
         Some(Command::Put(PutRequest { key, value, lease: session, ..PutRequest::default() }))
     }
 
-    /// A queue and its candidates, as a machine has them at a revision; `None`: it is down.
+    /// Returns a machine's view of a queue and its candidates, or `None` if the machine is down.
     pub(crate) fn queue_at(&self, who: usize, name: &[u8]) -> Result<Option<Office>, Found> {
         let Some(up) = &self.machines[who].up else { return Ok(None) };
         let published = up.cell.reader().published();
@@ -206,7 +204,7 @@ impl World {
         Ok(Some((queue, all, published.revision())))
     }
 
-    /// Another client may call itself the same, and be an instance of another kind.
+    /// Prepares a service registration. Another client may use the same name or a different mode.
     fn look_at_the_service(&mut self, number: usize, who: usize) -> Result<(), Found> {
         let (other, name) = (self.rng.one_in(4), self.rng.below(6));
         let Some(up) = &self.machines[who].up else { return Ok(()) };
@@ -222,8 +220,7 @@ impl World {
         Ok(())
     }
 
-    /// A client looks, at any member, whether the office is to be its own; and serves
-    /// if it is in office and healthy.
+    /// Polls any member to see whether the client can become leader. A healthy leader also serves.
     pub(crate) fn look_at_the_office(&mut self, number: usize, who: usize) -> Result<(), Found> {
         if !self.has_election() {
             return Ok(());

@@ -1,13 +1,11 @@
-//! The view from above: what was agreed on, what it must have answered, and
-//! what each client was promised.
+//! The global view: the committed log, the expected responses, and the guarantees given to each
+//! client.
 //!
-//! **Checked here**: all members apply the same entries; each request takes
-//! effect at most once, and never after it was refused; answers and the
-//! revisions of every member are the model's; nothing takes effect before what
-//! had ended when it began; nothing is written by a right that was withdrawn
-//! before; leases do not end early. What members have in their
-//! logs is in [`crate::logs`], locks are in [`crate::locks`], elections and
-//! services in [`crate::office`].
+//! **Checked here**: all members apply the same entries; each request takes effect at most once,
+//! and never after it was refused; responses and every member's revisions match the model; no
+//! request takes effect before one that had completed when it began; nothing is written with a
+//! revoked permission; leases do not expire early. [`crate::logs`] checks logs, [`crate::locks`]
+//! checks locks, and [`crate::office`] checks elections and services.
 
 use crate::locks::Locks;
 use crate::logs::Logs;
@@ -19,10 +17,10 @@ use synod_base::NodeId;
 use synod_cell::Agreed;
 use synod_mvcc::{Command, Error, Event, HashKv, Outcome, Revision, UsersError};
 
-/// Which rule was broken, and how.
+/// A violated rule and the details.
 pub type Found = (&'static str, String);
 
-/// Whether a command does nothing, since users changed after it was allowed.
+/// Returns whether a command was rejected because the auth state changed after its authorization.
 fn is_late(result: &Result<Outcome, Error>) -> bool {
     *result == Err(Error::Users(UsersError::Stale))
 }
@@ -33,38 +31,38 @@ struct Effect {
     revision: i64,
 }
 
-/// See the file's header.
+/// The global checker.
 pub struct Oracle {
     pub model: Model,
-    /// What the members made of commands that the model does not know: transactions over several
-    /// cells. They are compared with each other.
+    /// Revisions that members produced for cross-cell transactions. The model does not cover those,
+    /// so members are compared with each other.
     pub made: Option<BTreeMap<i64, Revision>>,
     /// Applied entries from [`FIRST_INDEX`] on.
     log: Vec<Agreed>,
     effects: BTreeMap<(NodeId, u64), Effect>,
     /// Requests whose client was told that nothing was changed.
     refused: BTreeSet<(NodeId, u64)>,
-    /// What was agreed on after the right to it was withdrawn: values of keys.
+    /// Values of writes that were committed after their permission was revoked.
     unlawful: BTreeSet<Bytes>,
-    /// What was agreed on last does nothing, since users changed after it was allowed.
+    /// Whether the last committed write was rejected for stale authorization.
     late: bool,
-    /// Renewals that were answered and are not applied yet: each must come to that.
+    /// Renewals that were answered before being applied. Each must produce the same outcome.
     pub renewed_early: BTreeMap<(NodeId, u64), Outcome>,
-    /// Everything up to this index was seen by some client.
+    /// The highest index that any client has observed.
     pub frontier: u64,
-    /// Lease -> it must live at least until then (µs).
+    /// The time until which each lease must live, in µs.
     promises: BTreeMap<i64, u64>,
     pub logs: Logs,
     pub locks: Locks,
     pub active: Active,
     leaders: BTreeMap<u64, NodeId>,
-    /// Revision and compacted revision -> what HashKV said of it, and who was first.
+    /// The HashKV result and its first reporter, by revision and compacted revision.
     hashes: BTreeMap<(i64, i64), (u32, NodeId)>,
-    /// By how much clocks have jumped, µs.
+    /// Total of all clock jumps, in µs.
     pub jumped: u64,
 }
 
-/// Index 1 is what all members begin with.
+/// The first index after the bootstrap state, which is index 1.
 pub const FIRST_INDEX: u64 = 2;
 
 impl Oracle {
@@ -93,12 +91,12 @@ impl Oracle {
         FIRST_INDEX - 1 + self.log.len() as u64
     }
 
-    /// Writes that lost their right on the way.
+    /// Returns the number of writes whose permission was revoked in flight.
     pub fn withdrawn(&self) -> u64 {
         self.unlawful.len() as u64
     }
 
-    /// A member says that it leads a ballot.
+    /// Checks a member's claim to lead a ballot.
     pub fn leads(&mut self, who: NodeId, term: u64) -> Result<(), Found> {
         match self.leaders.insert(term, who) {
             Some(other) if other != who => {
@@ -108,7 +106,7 @@ impl Oracle {
         }
     }
 
-    /// A member applied an entry.
+    /// Checks an entry that a member applied.
     pub fn applied(&mut self, at: NodeId, entry: Agreed, now: u64) -> Result<(), Found> {
         let place = (entry.index - FIRST_INDEX) as usize;
         if let Some(known) = self.log.get(place) {
@@ -175,8 +173,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// A client was answered: what was applied for its request, which began
-    /// when `frontier` had been seen.
+    /// Checks a response against the applied result. The request began when `frontier` had been
+    /// observed.
     pub fn answered(
         &mut self,
         ticket: (NodeId, u64),
@@ -198,7 +196,7 @@ impl Oracle {
             Ok(outcome) => Ok((outcome.clone(), effect.revision)),
             Err(e) => Err(*e),
         };
-        // The answer to a renewal may speak of the revision before a long command.
+        // A renewal's response may carry the revision from before a long command.
         let same = match (renewal, &expected) {
             (Some(outcome), Ok((expected, _))) => outcome == expected,
             _ => *result == expected,
@@ -219,7 +217,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// A client was told that its request changed nothing.
+    /// Checks that a refused request had no effect, and records that it must have none later.
     pub fn was_refused(&mut self, ticket: (NodeId, u64)) -> Result<(), Found> {
         if let Some(effect) = self.effects.get(&ticket) {
             let what =
@@ -230,7 +228,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// A linearizable read looked at the state of `applied`.
+    /// Checks a linearizable read served at index `applied`.
     pub fn read(&mut self, applied: u64, frontier: u64) -> Result<(), Found> {
         if applied < frontier {
             let what = format!("a read saw {applied}, and {frontier} was seen before it began");
@@ -240,7 +238,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// A member made these revisions.
+    /// Checks the revisions that a member produced.
     pub fn revisions(&mut self, at: NodeId, revisions: &[Revision]) -> Result<(), Found> {
         if let Some(made) = &mut self.made {
             for revision in revisions {
@@ -268,7 +266,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// What a member's HashKV says: the same as any other's at the same revisions.
+    /// Checks that a member's HashKV matches the others' at the same revisions.
     pub fn hashed(&mut self, at: NodeId, hash: HashKv) -> Result<(), Found> {
         let place = (hash.hash_revision, hash.compact_revision);
         let (known, first) = *self.hashes.entry(place).or_insert((hash.hash, at));
@@ -279,13 +277,13 @@ impl Oracle {
         Ok(())
     }
 
-    /// A client may rely on a lease until then.
+    /// Records that a client may rely on a lease until `until`.
     pub fn promise(&mut self, lease: i64, until: u64) {
         let promised = self.promises.entry(lease).or_default();
         *promised = until.max(*promised);
     }
 
-    /// All clocks moved forward against the world: promises shrink with them.
+    /// Shortens all guarantees after a forward clock jump.
     pub fn jump(&mut self, by: u64) {
         self.jumped += by;
         for until in self.promises.values_mut() {

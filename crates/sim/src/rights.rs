@@ -1,19 +1,20 @@
-//! Who may write what, as the manual says, for the few changes that simulated administrators make:
-//! user `wN` writes the key `own-wN`, as long as he has the role `wN` and this role the right.
+//! A reference model of the documented access control, limited to the changes that simulated
+//! administrators make. User `wN` may write key `own-wN` while the user has role `wN` and that role
+//! has the permission.
 
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use synod_mvcc::{Command, Grant, KeyRange, PutRequest, ROOT, UsersChange, UsersError};
 
-/// See the file's header.
+/// The access control model.
 pub struct Rights {
-    /// Whether access is checked.
+    /// Whether access control is enabled.
     enabled: bool,
-    /// Counts the changes.
+    /// The auth revision, incremented by every change.
     revision: u64,
-    /// Users who have their role.
+    /// Users that have their role.
     members: BTreeSet<String>,
-    /// Roles that have their right.
+    /// Roles that have their permission.
     rights: BTreeSet<String>,
 }
 
@@ -25,13 +26,13 @@ pub fn own_key(name: &str) -> KeyRange {
     KeyRange { key: format!("own-{name}").into(), end: Bytes::new() }
 }
 
-/// The right of a role.
+/// Returns the change that grants a role its permission.
 pub fn grant(name: &str) -> UsersChange {
     let grant = Grant { range: own_key(name), read: false, write: true };
     UsersChange::Allow(name.into(), grant)
 }
 
-/// With what a cluster begins that has so many writers; nothing, if it has none.
+/// Returns the initial auth setup for this many writers, which is empty for 0.
 pub fn first_changes(writers: u64) -> Vec<UsersChange> {
     if writers == 0 {
         return Vec::new();
@@ -83,8 +84,8 @@ impl Rights {
         Ok(())
     }
 
-    /// Whether a command may be carried out that was allowed at this revision; `None`: nobody says
-    /// that it was.
+    /// Checks whether a command authorized at auth revision `allowed_at` may run. `None` means that
+    /// it carries no authorization.
     pub fn admit(&self, command: &Command, allowed_at: Option<u64>) -> Result<(), UsersError> {
         let is_asked_for = matches!(
             command,
@@ -102,7 +103,7 @@ impl Rights {
         if admitted { Ok(()) } else { Err(UsersError::Stale) }
     }
 
-    /// What a command would write without a right to it.
+    /// Returns the value that a command would write without permission, if any.
     pub fn unlawful<'a>(&self, command: &'a Command) -> Option<&'a Bytes> {
         let put: &PutRequest = match command {
             Command::Checked { command, .. } => return self.unlawful(command),

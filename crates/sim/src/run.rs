@@ -1,4 +1,4 @@
-//! One run from its beginning to the verdict.
+//! Runs one simulation from start to verdict.
 
 use crate::check::linear;
 use crate::oracle::Found;
@@ -8,44 +8,44 @@ use crate::world::World;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// Simulated time in which a cluster without faults must come to rest, µs.
+/// Simulated time within which a fault-free cluster must quiesce, in µs.
 const REST_US: u64 = 20_000_000;
-/// Requests that each client must get answered once the faults are over.
+/// Number of requests that each client must complete after the faults end.
 const AFTERWARDS: u64 = 3;
 
-/// A rule that was broken.
+/// A rule violation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
-    /// Which checker says so.
+    /// Name of the violated rule.
     pub rule: &'static str,
-    /// What it found.
+    /// Details of the violation.
     pub what: String,
-    /// When, simulated ms.
+    /// Simulated time of the violation, in ms.
     pub at_ms: u64,
 }
 
-/// What a run came to.
+/// The result of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// The first rule that was broken, if one was.
+    /// The first violation, if any.
     pub violation: Option<Violation>,
     /// Simulated time, ms.
     pub ms: u64,
-    /// Entries agreed on.
+    /// Entries committed.
     pub agreed: u64,
     /// Requests answered.
     pub answered: u64,
-    /// Faults that struck.
+    /// Faults injected.
     pub faults: usize,
     /// Messages sent.
     pub messages: u64,
     /// Revisions that watches received.
     pub watched: u64,
-    /// Reads that caches answered.
+    /// Reads served from caches.
     pub cached: u64,
-    /// Sessions that went on after jeopardy.
+    /// Sessions that recovered from jeopardy.
     pub graces: u64,
-    /// Writes that lost their right on the way, and did nothing.
+    /// Writes rejected because their permission was revoked in flight.
     pub withdrawn: u64,
 }
 
@@ -54,8 +54,8 @@ pub fn run(scenario: &Scenario) -> Report {
     run_with(scenario, Picture::none()).0
 }
 
-/// Runs a scenario; gives also a line for each event, and a space-time diagram
-/// (SVG) of the stretch between the two times (simulated ms; of one millisecond at least).
+/// Runs a scenario with tracing. Also returns one line per event and an SVG space-time diagram of
+/// the given interval (simulated ms, at least 1 ms long).
 pub fn run_traced(scenario: &Scenario, from_ms: u64, to_ms: u64) -> (Report, Vec<String>, String) {
     let (report, picture) =
         run_with(scenario, Picture::of(from_ms.saturating_mul(1_000), to_ms.saturating_mul(1_000)));
@@ -101,7 +101,7 @@ fn phases(world: &mut World) -> Result<(), Found> {
     world.clients.iter_mut().for_each(|c| c.resting = true);
     world.filers.iter_mut().for_each(|f| f.resting = true);
     world.writers.iter_mut().for_each(|w| w.resting = true);
-    // Clients that wrote until now have leases that live for a while.
+    // Leases of recently active clients take a while to expire.
     let end = world.now + REST_US;
     until(world, end, "all leases end", |w| {
         !w.oracle.model.has_leases()
@@ -118,8 +118,8 @@ fn phases(world: &mut World) -> Result<(), Found> {
     histories(world)
 }
 
-/// All clients get answers from now on, within the bound. In short runs those who had theirs rest:
-/// what is looked for is who is not served, and without faults the others find little.
+/// Checks that all clients are served within the bound. In short runs, clients stop once served:
+/// the goal is to find starved clients, and without faults the others reveal little.
 fn served_again(world: &mut World, what: &'static str) -> Result<(), Found> {
     let end = world.now + REST_US;
     let clients: Vec<u64> = world.clients.iter().map(|c| c.answered + AFTERWARDS).collect();
@@ -147,7 +147,7 @@ fn served_again(world: &mut World, what: &'static str) -> Result<(), Found> {
     }
 }
 
-/// A little further, if the end has not come.
+/// Advances the simulation a little, or fails if the deadline has passed.
 fn go_on(world: &mut World, end: u64, what: &'static str) -> Result<(), Found> {
     if world.now >= end {
         let rule = "progress once the faults are over";
@@ -157,7 +157,7 @@ fn go_on(world: &mut World, end: u64, what: &'static str) -> Result<(), Found> {
     world.run_until(next)
 }
 
-/// Goes on until something holds; it must before the end.
+/// Runs until the condition holds, which must happen before `end`.
 fn until(
     world: &mut World,
     end: u64,
@@ -220,7 +220,7 @@ fn same_hashes(world: &World) -> Result<(), Found> {
     Ok(())
 }
 
-/// What the clients saw, without any help from above.
+/// Checks the clients' histories for linearizability, without using the oracle.
 fn histories(world: &World) -> Result<(), Found> {
     let mut keys: BTreeMap<u64, Vec<linear::Op>> = BTreeMap::new();
     for (key, op) in world.clients.iter().flat_map(|c| &c.history) {

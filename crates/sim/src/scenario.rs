@@ -1,4 +1,4 @@
-//! What is simulated: everything that a run follows from.
+//! Scenarios: the parameters that fully determine a run.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,56 +9,55 @@ use synod_consensus::Protocol;
 /// A kind of fault.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Fault {
-    /// Messages get lost, come twice, late and out of order.
+    /// Messages are lost, duplicated, delayed and reordered.
     Storm,
     /// A link is slow.
     SlowLink,
     /// A node is cut off from all others.
     Isolate,
-    /// A link carries nothing, one way or both.
+    /// A link drops all messages, in one or both directions.
     Cut,
     /// A process dies with its machine: unsynced sectors are lost, torn, reordered.
     Crash,
-    /// A process dies at the very moment of a decision (a vote, an election, a
-    /// change of members, a snapshot), and is back at once.
+    /// A process dies just as it makes a decision (a vote, election, membership change or snapshot)
+    /// and restarts immediately.
     Ambush,
-    /// All of them at once.
+    /// All machines lose power at once.
     Blackout,
-    /// A process stands still and goes on.
+    /// A process pauses and resumes.
     Pause,
     /// Clocks run at different rates, and jump forward.
     Clock,
-    /// Syncs take long.
+    /// Syncs are slow.
     SlowDisk,
     /// A write or a sync fails.
     BadDisk,
-    /// No new file can be made.
+    /// The disk is full, so creating files fails.
     FullDisk,
     /// A bit of the journal flips.
     Rot,
-    /// Some pairs of the state cannot be read any more.
+    /// Some key-value pairs of the state become unreadable.
     StateRot,
-    /// A write goes to another place than it should.
+    /// A write is misdirected to the wrong location.
     Astray,
-    /// All are restarted one after another, each into a program that writes the journal in
-    /// another version.
+    /// A rolling restart into a release that writes a different journal version.
     Upgrade,
     /// A machine loses its disk and rejoins under another id.
     Replace,
     /// Leadership is handed over.
     Transfer,
-    /// A connection closes while both ends live; what was on its way is lost.
+    /// A connection closes while both ends are up. In-flight messages are lost.
     Close,
-    /// Links are cut so that only some node reaches a majority (a star), or none reaches all (a
-    /// chain). At the end the clients must be served while there is still a star.
+    /// A partial partition in which only one node reaches a majority (a star), or no node reaches
+    /// all others (a chain). At the end, clients must be served while a star remains.
     Partial,
     /// At the end the clients must be served while a minority of the machines stays down.
     Minority,
-    /// Clocks run at different rates, by less than reads by lease allow for.
+    /// Clocks drift, within the bound that lease reads allow.
     Drift,
-    /// A member is removed, the leader too, and its machine joins again as another one.
+    /// A member, possibly the leader, is removed, and its machine rejoins as a new member.
     Members,
-    /// An old copy of a machine's data is put back.
+    /// An old copy of a machine's data is restored.
     OldCopy,
 }
 
@@ -90,22 +89,22 @@ const NAMES: [(Fault, &str); 24] = [
     (Fault::OldCopy, "old-copy"),
 ];
 
-/// The kinds that a run has.
+/// The set of fault kinds enabled for a run.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Faults(pub BTreeSet<Fault>);
 
 impl Faults {
-    /// All kinds.
+    /// Returns all kinds.
     pub fn all() -> Faults {
         Faults(NAMES.iter().map(|(f, _)| *f).collect())
     }
 
-    /// A crash now and then, and slow links.
+    /// Returns only crashes and slow links.
     pub fn light() -> Faults {
         Faults([Fault::Crash, Fault::SlowLink].into())
     }
 
-    /// Whether this kind is among them.
+    /// Returns whether this kind is enabled.
     pub fn has(&self, fault: Fault) -> bool {
         self.0.contains(&fault)
     }
@@ -145,55 +144,54 @@ impl FromStr for Faults {
     }
 }
 
-/// Everything that a run follows from.
+/// The parameters that fully determine a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Scenario {
-    /// What the cell runs.
+    /// The consensus protocol.
     pub protocol: Protocol,
-    /// Machines. Sane: 1, 3, 5, 7.
+    /// Number of machines, typically 1, 3, 5 or 7.
     pub nodes: u64,
-    /// Whence all that is random.
+    /// The source of all randomness.
     pub seed: u64,
-    /// Which kinds of fault there are.
+    /// The enabled fault kinds.
     pub faults: Faults,
-    /// Clients, each with one request at a time.
+    /// Number of clients, each with one request at a time.
     pub clients: u64,
-    /// Clients of small files, each with a cache.
+    /// Number of file clients, each with a cache.
     pub file_clients: u64,
-    /// Users who write while their rights come and go; 0: access is not checked.
+    /// Number of users that write while their permissions change. 0 disables access control.
     pub writers: u64,
-    /// How long the faults go on, simulated ms; afterwards all must come to rest.
+    /// Duration of the fault phase, in simulated ms. Afterwards the cluster must quiesce.
     pub ms: u64,
-    /// Scheduled faults that are left out, by number: how shrinking goes.
+    /// Numbers of the scheduled faults to skip. Used for shrinking.
     pub without: BTreeSet<usize>,
 }
 
-/// Some runs have kinds of fault, and limits, that came later; the others stay what they were,
-/// so that the seeds that found something go on as they did.
+/// Returns whether a seed uses the newer fault kinds and limits. The other seeds do not, so that
+/// regression seeds stay reproducible.
 pub fn is_newer(seed: u64) -> bool {
     seed >= SHORT_FROM || matches!(seed % 13, 0 | 1 | 2 | 5)
 }
 
-/// From this seed on runs are shorter, with fewer clients: more of them in the same time meet more
-/// orders of events.
+/// Runs from this seed on are shorter and have fewer clients, which covers more interleavings in
+/// the same time.
 const SHORT_FROM: u64 = 10_000;
 
 impl Scenario {
-    /// The scenario of a seed: with all kinds of fault, or with some of them, so
-    /// that each also meets the others' absence (swarm testing: Groce et al.,
-    /// ISSTA'12).
+    /// Returns a seed's scenario. It has all fault kinds or a subset, so that each kind also runs
+    /// without the others (swarm testing: Groce et al., ISSTA'12).
     pub fn of_seed(protocol: Protocol, nodes: u64, seed: u64) -> Scenario {
         let mut faults = Faults::all();
-        // It is drawn by the seed's number alone, and changes nothing for the others.
+        // The seed's number alone selects this fault, so the other draws are unaffected.
         faults.0.remove(&Fault::OldCopy);
-        // Only in some runs: the seeds that found something go on as they did.
+        // Enabled only for some seeds, to keep regression seeds reproducible.
         if !matches!(seed % 11, 1 | 7 | 10) {
             faults.0.retain(|f| !matches!(f, Fault::StateRot | Fault::Astray | Fault::Upgrade));
         }
         if !is_newer(seed) {
             faults.0.retain(|f| *f < Fault::Close);
         }
-        // Later than the others, which stay what they were.
+        // Disabled for low seeds, to keep them reproducible.
         if seed < SHORT_FROM {
             faults.0.remove(&Fault::Members);
         }
@@ -205,7 +203,7 @@ impl Scenario {
             faults.0.insert(Fault::OldCopy);
         }
         if is_newer(seed) && !seed.is_multiple_of(2) {
-            // They would hide that clocks drift, and keep reads by lease off.
+            // Clock jumps would mask drift and disable lease reads.
             faults.0.remove(&Fault::Clock);
         }
         let file_clients = if matches!(seed % 7, 4 | 5) { 3 } else { 0 };
@@ -217,20 +215,20 @@ impl Scenario {
         Scenario { protocol, nodes, seed, faults, clients, file_clients, writers, ms, without }
     }
 
-    /// Whether it is one of the many short runs. They have what came last: members that come and
-    /// go, and keys that only transactions change.
+    /// Returns whether this is a short run. Only short runs have the membership fault and twin
+    /// keys.
     pub(crate) fn is_short(&self) -> bool {
         self.seed >= SHORT_FROM
     }
 
-    /// The machines that are members from the beginning; the others join, and leave again.
+    /// Returns the number of initial members. The other machines join later and leave again.
     pub(crate) fn founders(&self) -> u64 {
         let grows =
             self.is_short() && self.faults.has(Fault::Members) && self.seed.is_multiple_of(3);
         if grows && self.nodes > 3 { self.nodes - 2 } else { self.nodes }
     }
 
-    /// The command that runs it again.
+    /// Returns the command line that reproduces the run.
     pub fn command(&self) -> String {
         let mut line = format!(
             "synod sim --protocol {} --nodes {} --seed {} --faults {} --clients {} --file-clients {} --writers {} --ms {}",

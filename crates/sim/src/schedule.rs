@@ -1,15 +1,15 @@
-//! When which fault strikes whom: drawn from the seed before the run begins,
-//! so that a fault can be left out without moving the others.
+//! The fault schedule. It is drawn from the seed before the run, so skipping one fault does not
+//! shift the others.
 
 use crate::scenario::{Fault, Scenario};
 use synod_base::Rng;
 
-/// Something that is done to the cluster. Machines by number, times in µs.
+/// A scheduled fault. Machines are given by number, and times in µs.
 #[derive(Clone, Debug)]
 pub enum Act {
     /// Lose one message in `loss`, repeat one in `twice`, delay up to `late`.
     Storm { loss: u64, twice: u64, late: u64, lasts: u64 },
-    /// Delay what goes from one to the other.
+    /// Delay messages in one direction of a link.
     SlowLink { from: usize, to: usize, delay: u64, lasts: u64 },
     /// Cut a machine off.
     Isolate { who: usize, lasts: u64 },
@@ -17,46 +17,46 @@ pub enum Act {
     Cut { from: usize, to: usize, both: bool, lasts: u64 },
     /// Kill a machine.
     Crash { who: usize, down: u64 },
-    /// For a while, kill whoever decides something, one time in `odds`.
+    /// For a while, kill a process that makes a decision, one time in `odds`.
     Ambush { odds: u64, lasts: u64 },
-    /// Kill them all.
+    /// Kill all machines.
     Blackout { down: u64 },
     /// Stop a process for a while.
     Pause { who: usize, lasts: u64 },
     /// A clock jumps forward.
     Jump { who: usize, by: u64 },
-    /// Syncs of a machine take this long.
+    /// Each sync of a machine takes an extra `each`.
     SlowDisk { who: usize, each: u64, lasts: u64 },
     /// The next write or sync fails.
     BadDisk { who: usize },
-    /// No file can be made.
+    /// Creating files fails.
     FullDisk { who: usize, lasts: u64 },
     /// A bit of the journal flips while the machine is down.
     Rot { who: usize, place: u64, down: u64 },
-    /// One pair of the state in `odds` cannot be read.
+    /// One in `odds` key-value pairs of the state becomes unreadable.
     StateRot { who: usize, odds: u64, salt: u64 },
-    /// The next write of a machine's journal goes elsewhere; after a while it dies.
+    /// Misdirect a machine's next journal write, and kill the machine after `lives`.
     Astray { who: usize, place: u64, lives: u64, down: u64 },
-    /// One after another they are restarted with the journal's other version.
+    /// Restart the machines one by one with the other journal version.
     Upgrade { gap: u64, down: u64 },
     /// A machine loses its disk and comes back as a new member.
     Replace { who: usize, down: u64 },
-    /// Leadership is to go to somebody else.
+    /// Transfer leadership.
     Transfer { to: usize },
-    /// A connection closes, and both ends are told.
+    /// Close a connection and notify both ends.
     Close { from: usize, to: usize },
-    /// Everybody reaches this machine, and nobody else.
+    /// Cut all links except those to and from `hub`.
     Star { hub: usize, lasts: u64 },
-    /// A member is removed, or whoever leads, and joins again.
+    /// Remove a member, or the current leader, and let it rejoin.
     Retire { who: usize, leader: bool },
-    /// Each reaches only its neighbours, from this machine on.
+    /// Connect each machine only to its neighbours, in a chain that starts at `first`.
     Chain { first: usize, lasts: u64 },
-    /// The data of a machine are copied, and the copy is put back later.
+    /// Copy a machine's data and restore the copy later.
     OldCopy { who: usize, lives: u64, down: u64 },
 }
 
 impl Act {
-    /// Whom it strikes; `None`: all.
+    /// Returns the affected machines, or `None` for all.
     pub fn strikes(&self) -> Option<Vec<usize>> {
         match self {
             Act::SlowLink { from, to, .. }
@@ -82,7 +82,7 @@ impl Act {
         }
     }
 
-    /// Whether nobody puts an end to it: it shows in what follows from it.
+    /// Returns whether the fault is instantaneous, with no event that ends it.
     pub fn is_over_at_once(&self) -> bool {
         !matches!(
             self,
@@ -99,7 +99,7 @@ impl Act {
         )
     }
 
-    /// Told to a person.
+    /// Returns a human-readable description.
     pub fn words(&self, name: impl Fn(usize) -> String) -> String {
         let ms = |us: &u64| match us {
             0..10_000 => format!("{} ms", *us as f64 / 1_000.0),
@@ -159,7 +159,7 @@ impl Act {
 
 const FIRST: u64 = 600_000;
 
-/// The faults of a scenario in order of time.
+/// Returns a scenario's faults in time order.
 pub fn draw(scenario: &Scenario) -> Vec<(u64, Act)> {
     let mut rng = Rng::new(scenario.seed ^ 0x5eed_fa17);
     let strikes = |f: &Fault| !matches!(f, Fault::Clock | Fault::Minority | Fault::Drift);
@@ -169,7 +169,7 @@ pub fn draw(scenario: &Scenario) -> Vec<(u64, Act)> {
     if kinds.is_empty() && !jumps {
         return acts;
     }
-    // Some runs are calm, some are not.
+    // The fault rate varies between runs.
     let gap = [120_000, 300_000, 900_000][rng.below(3) as usize];
     let mut at = FIRST;
     while at < scenario.ms * 1_000 {
@@ -184,7 +184,7 @@ pub fn draw(scenario: &Scenario) -> Vec<(u64, Act)> {
     acts
 }
 
-/// Short ones are below a time-out, long ones well above.
+/// Draws a duration, ranging from below a timeout to well above one.
 fn lasts(rng: &mut Rng) -> u64 {
     match rng.below(3) {
         0 => rng.between(5_000, 100_000),

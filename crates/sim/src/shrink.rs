@@ -1,11 +1,11 @@
-//! A failing scenario made smaller while it still breaks the same rule: fewer machines,
-//! clients, kinds of fault, scheduled faults, less time.
+//! Shrinks a failing scenario while it still violates the same rule: fewer machines, clients, fault
+//! kinds and scheduled faults, and less time.
 
 use crate::run::{Violation, run};
 use crate::scenario::{Faults, Scenario};
 use crate::schedule::draw;
 
-/// The smallest failing scenario found within `budget` runs, with what it breaks.
+/// Returns the smallest failing scenario found within `budget` runs, with its violation.
 pub fn shrink(scenario: &Scenario, budget: usize) -> Option<(Scenario, Violation)> {
     let mut best = (scenario.clone(), run(scenario).violation?);
     let mut left = budget;
@@ -16,7 +16,7 @@ pub fn shrink(scenario: &Scenario, budget: usize) -> Option<(Scenario, Violation
                 return Some(best);
             }
             left -= 1;
-            // Another rule would be another story.
+            // A different rule would indicate a different bug.
             let same = run(&candidate).violation.filter(|v| v.rule == best.1.rule);
             if let Some(violation) = same {
                 best = (candidate, violation);
@@ -30,7 +30,7 @@ pub fn shrink(scenario: &Scenario, budget: usize) -> Option<(Scenario, Violation
     }
 }
 
-/// Steps down from a scenario, the largest first.
+/// Returns smaller variants of a scenario, largest reduction first.
 fn candidates(s: &Scenario, failed_ms: u64) -> Vec<Scenario> {
     let mut all = Vec::new();
     let mut add = |change: &dyn Fn(&mut Scenario)| {
@@ -85,7 +85,7 @@ fn a_smaller_one_has_fewer_of_everything() {
         assert!(smaller.iter().any(what));
     }
     assert!(!smaller.contains(&scenario));
-    // One that breaks no rule has no smaller one.
+    // A passing scenario cannot be shrunk.
     let calm = Scenario { faults: Faults::default(), ms: 1_000, file_clients: 0, ..scenario };
     assert!(shrink(&calm, 5).is_none());
 }

@@ -1,9 +1,9 @@
-//! A watch as a client has it: it follows one member, and after a break goes on
-//! at another from the next revision. Checked against the model: every change
-//! in order, none twice, none left out, and a note of progress behind all of them.
+//! A client's watch. It follows one member and, after a disconnect, resumes at another from the
+//! next revision. The model verifies that every change arrives exactly once and in order, and that
+//! no progress notification overtakes a change.
 //!
-//! Between the member's state and the client is what the doors have there: recent
-//! revisions, [`Watches`], and a queue with bounds, beyond which a watch reads history.
+//! The server side matches the real APIs: recent revisions, [`Watches`], and a bounded queue. A
+//! watch that overflows its queue reads from history.
 
 use crate::model::Model;
 use crate::oracle::Found;
@@ -14,27 +14,27 @@ use synod_mvcc::{
     WatchKey, Watches,
 };
 
-/// Bytes of recent revisions that a member keeps: about ten.
+/// Bytes of recent revisions that a member keeps, enough for about ten.
 const RECENT_BYTES: usize = 5_000;
-/// Revisions that wait for a client at most.
+/// Maximum number of revisions queued for a client.
 const QUEUE_MAX: usize = 4;
-/// Bytes of history read at once.
+/// Bytes of history per read.
 const HISTORY_BYTES: usize = 300;
-/// From a news to its dispatch, µs.
+/// Delay from a change to its dispatch, in µs.
 const TELL_US: u64 = 150;
-/// From the dispatch to each client's reading, µs: one is slow, and falls behind.
+/// Each client's delay from dispatch to read, in µs. One is slow and falls behind.
 const READ_US: [u64; 3] = [300, 4_000, 90_000];
-/// A watch that is behind and gets no further for so long never will, µs.
+/// A lagging watch that makes no progress for this long is considered stuck, in µs.
 const STANDS_US: u64 = 10_000_000;
 
-/// What waits for a client.
+/// An item queued for a client.
 enum Item {
     Events { revision: i64, events: Vec<Change> },
     Behind { next: i64 },
     Progress { revision: i64 },
 }
 
-/// What a member's door knows of watches. It goes with the process.
+/// A member's server-side watch state, which is lost with the process.
 pub struct Hub {
     recent: Recent,
     watches: Watches<()>,
@@ -84,7 +84,7 @@ impl Hub {
     }
 }
 
-/// See the file's header.
+/// A simulated watch client.
 pub struct Watcher {
     range: KeyRange,
     no_delete: bool,
@@ -92,11 +92,11 @@ pub struct Watcher {
     next: i64,
     /// The machine that it follows.
     pub at: Option<usize>,
-    /// Its number there: a new one for each stream.
+    /// Its ID at that machine, new for each stream.
     key: WatchKey,
-    /// What it still needs, while it reads history.
+    /// The next revision that it needs while reading history.
     behind: Option<i64>,
-    /// It will look at its queue.
+    /// Whether a read of its queue is scheduled.
     reading: bool,
     pub received: u64,
 }
@@ -112,7 +112,7 @@ impl Watcher {
         there && !(self.no_delete && change.deleted)
     }
 
-    /// Events of one revision came; `past`: from history.
+    /// Checks the events of one revision. `past` means that they came from history.
     pub(crate) fn take(
         &mut self,
         revision: i64,
@@ -130,7 +130,7 @@ impl Watcher {
         let mut events = made.events.clone();
         events.retain(|e| self.wants(e));
         for e in events.iter_mut().filter(|_| past) {
-            // The pair before may have been compacted away.
+            // The previous value may have been compacted.
             let there = e.prev.as_ref().is_some_and(|p| p.mod_revision >= model.compacted());
             if !there && got.iter().any(|g| g.kv == e.kv && g.prev.is_none()) {
                 e.prev = None;
@@ -145,7 +145,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// Everything wanted below `next` must have come.
+    /// Checks that all matching events below `next` have arrived.
     pub(crate) fn passed(&mut self, next: i64, model: &Model) -> Result<(), Found> {
         for number in self.next..next {
             if model.at(number).is_some_and(|r| r.events.iter().any(|e| self.wants(e))) {
@@ -156,7 +156,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// What its queue holds.
+    /// Drains and checks the watch's queue.
     fn read(&mut self, hub: &mut Hub, model: &Model) -> Result<(), Found> {
         for item in hub.queues.0.remove(&self.key).into_iter().flatten() {
             match item {
@@ -168,7 +168,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// One attempt to join, or one chunk of history, as a stream of the doors does it.
+    /// Tries once to join the live watches, else reads one chunk of history, as a real stream does.
     fn catch_up(
         &mut self,
         hub: &mut Hub,
@@ -203,7 +203,7 @@ impl Watcher {
                 self.behind = Some(history.next_revision);
             }
             Err(Error::Compacted) => {
-                // As a client does: it reads anew, and goes on from there.
+                // Like a real client, resume from the compacted revision.
                 if model.compacted() < next {
                     return Err(("watch", format!("{next} is said to be compacted")));
                 }
@@ -217,11 +217,11 @@ impl Watcher {
 }
 
 impl World {
-    /// A client's stream ends, and it begins another one at this member.
+    /// Ends a client's stream and opens a new one at this member.
     pub fn watch_at(&mut self, which: usize, who: usize) {
         let streams = self.watchers.len() as WatchKey;
         let watcher = &mut self.watchers[which];
-        // Another one than any that it, or another watch, had before.
+        // The new key differs from all keys that any watch has used.
         let key = watcher.key + streams;
         if let Some(up) = watcher.at.and_then(|at| self.machines[at].up.as_mut()) {
             up.hub.leave(watcher.key);
@@ -237,7 +237,7 @@ impl World {
         }
     }
 
-    /// A member made these revisions.
+    /// Records a member's new revisions and schedules their dispatch.
     pub fn made(&mut self, who: usize, revisions: Vec<Revision>) {
         let life = self.machines[who].lives;
         let Some(up) = &mut self.machines[who].up else { return };
@@ -247,14 +247,14 @@ impl World {
         }
     }
 
-    /// The state of a member was replaced: what it was is not recent any more.
+    /// Resets a member's recent revisions after its state was replaced.
     pub fn follow_anew(&mut self, who: usize) {
         let Some(up) = &mut self.machines[who].up else { return };
         up.hub.recent.reset(up.cell.published().revision());
         self.made(who, Vec::new());
     }
 
-    /// A member's news go to its watches.
+    /// Dispatches a member's new revisions to its watches.
     pub fn tell_watches(&mut self, who: usize) {
         let Some(up) = &mut self.machines[who].up else { return };
         up.hub.telling = false;
@@ -266,7 +266,7 @@ impl World {
         }
     }
 
-    /// A client reads what came, and some of what it missed.
+    /// Lets a client read its queue and part of any history that it missed.
     pub fn watch(&mut self, which: usize) -> Result<(), Found> {
         let watcher = &mut self.watchers[which];
         watcher.reading = false;
@@ -280,7 +280,7 @@ impl World {
         let (model, published) = (&self.oracle.model, up.cell.reader().published());
         watcher.read(&mut up.hub, model)?;
         watcher.catch_up(&mut up.hub, &published, model)?;
-        // It asks for a note of progress each time, also while it reads history.
+        // Request a progress notification every time, even while reading history.
         if let Some(revision) = up.hub.watches.progress(&[watcher.key]) {
             let queue = up.hub.queues.0.entry(watcher.key).or_default();
             queue.push_back(Item::Progress { revision });
@@ -291,7 +291,7 @@ impl World {
         Ok(())
     }
 
-    /// When all is at rest each client has been told of everything.
+    /// Checks that every watch receives all revisions once the cluster is idle.
     pub fn watches_are_complete(&mut self) -> Result<(), Found> {
         let newest = self.oracle.model.revision();
         for which in 0..self.watchers.len() {
@@ -302,7 +302,7 @@ impl World {
         while self.now < end && self.watchers.iter().any(|w| w.next <= newest) {
             let before = all_told(self);
             self.run_until(self.now + 10_000)?;
-            // The slow one may have a long history to read.
+            // The slow client may have a long history to read.
             if all_told(self) > before {
                 end = self.now + STANDS_US;
             }

@@ -1,4 +1,4 @@
-//! The loop: one event at a time, in order of simulated time.
+//! The event loop: processes one event at a time, in simulated time order.
 
 use crate::client::Client;
 use crate::filer::Filer;
@@ -19,15 +19,16 @@ use synod_consensus::Role;
 use synod_mvcc::KeyRange;
 
 const TICK_US: u64 = 5_000;
-/// From the arrival of something to the turn that takes it, µs.
+/// Delay from an input's arrival to the turn that processes it, in µs.
 const TURN_US: u64 = 20;
-/// How long a long command takes at most, µs: few take longer than an election, or nobody else
-/// would be served.
+/// Maximum duration of a long command, in µs. Only a few may outlast an election, or other requests
+/// would starve.
 const WORK_US_MAX: u64 = 1_000;
 const RARE_WORK_US_MAX: u64 = 1_500_000;
 const WORK_IS_RARE: u64 = 200;
 
-/// What happens next, to which machine; `life`: only if it still runs.
+/// A scheduled event. One with a `life` applies only if that incarnation of the process is still
+/// running.
 pub enum Event {
     Tick { who: usize, life: u64 },
     Turn { who: usize, life: u64 },
@@ -55,17 +56,17 @@ pub enum Event {
     Watch { which: usize },
 }
 
-/// A message at the end of its way.
+/// A message being delivered.
 pub struct Arrival {
     from: NodeId,
-    /// The machine that sent it, when, and the one that it reaches.
+    /// Sending machine, send time and receiving machine.
     link: (usize, u64, usize),
-    /// Whom it is for.
+    /// The addressee.
     id: NodeId,
     bytes: Bytes,
 }
 
-/// What is to come. The heap holds places, so that little moves in it.
+/// The event queue. The heap holds slot indices, so its entries are cheap to move.
 #[derive(Default)]
 struct Queue {
     heap: BinaryHeap<Due>,
@@ -74,8 +75,7 @@ struct Queue {
     made: u64,
 }
 
-/// The place of an event: the earliest is the greatest; of those at one time, the
-/// first that was made.
+/// A heap entry. The earliest event compares greatest, and ties go to the one created first.
 struct Due {
     when: u64,
     number: u64,
@@ -93,7 +93,7 @@ impl Queue {
         self.heap.push(Due { when, number: self.made, place });
     }
 
-    /// The next event, if it is due by then, with its time.
+    /// Returns the next event and its time, if it is due by `end`.
     fn pop(&mut self, end: u64) -> Option<(u64, Event)> {
         let due = self.heap.peek().filter(|due| due.when <= end)?;
         let (when, place) = (due.when, due.place);
@@ -123,11 +123,11 @@ impl PartialEq for Due {
 
 impl Eq for Due {}
 
-/// See the file's header.
+/// The simulated cluster with its clients, checkers and event queue.
 pub struct World {
     pub scenario: Scenario,
     pub rng: Rng,
-    /// µs since the beginning.
+    /// Time since the start, in µs.
     pub now: u64,
     queue: Queue,
     pub machines: Vec<Machine>,
@@ -135,25 +135,25 @@ pub struct World {
     pub oracle: Oracle,
     pub clients: Vec<Client>,
     pub filers: Vec<Filer>,
-    /// With their administrator, if there are any.
+    /// Includes the administrator, unless empty.
     pub writers: Vec<Writer>,
     pub tickets: u64,
-    /// Ticket -> who waits.
+    /// Requesters by ticket.
     pub waiting: BTreeMap<u64, Waiter>,
-    /// Answers for [`Waiter::Outside`], by ticket.
+    /// Responses for [`Waiter::Outside`], by ticket.
     pub outside: Vec<(u64, Result<Reply, Failure>)>,
     pub watchers: Vec<Watcher>,
-    /// The only machine that clients ask.
+    /// If set, the only machine that receives client requests.
     pub asked: Option<usize>,
     pub acts: Vec<(u64, Act)>,
     pub struck: usize,
     pub calm: bool,
-    /// One decision in so many costs the process its life; 0: none.
+    /// One decision in this many kills the process; 0 disables this fault.
     pub ambush: u64,
     pub picture: Picture,
     pub ids: u64,
     pub messages: u64,
-    /// Sessions that went on after jeopardy.
+    /// Sessions that recovered from jeopardy.
     pub graces: u64,
 }
 
@@ -162,9 +162,9 @@ pub enum Waiter {
     Client(usize),
     Filer(usize),
     Writer(usize),
-    /// A machine that asked to be a member again.
+    /// A machine that requested to rejoin.
     Joiner(usize),
-    /// Who plays with several of these worlds.
+    /// The multi-cell simulation, which drives several worlds.
     Outside,
     Nobody,
 }
@@ -257,7 +257,7 @@ impl World {
         self.picture.say(self.now, (who, self.machines[who].id), text);
     }
 
-    /// A machine that a client may ask.
+    /// Picks a machine for a client request.
     pub fn any_machine(&mut self) -> usize {
         let any = self.rng.below(self.machines.len() as u64) as usize;
         self.asked.unwrap_or(any)
@@ -267,7 +267,7 @@ impl World {
         crate::picture::name(self.machines[who].id)
     }
 
-    /// Runs until that time.
+    /// Runs until time `end`.
     pub fn run_until(&mut self, end: u64) -> Result<(), Found> {
         while let Some((when, event)) = self.queue.pop(end) {
             self.now = when;
@@ -350,7 +350,7 @@ impl World {
         self.machines[who].up.is_some() && self.machines[who].lives == life
     }
 
-    /// Puts something before a process; it is taken in its next turn.
+    /// Queues an input for a process's next turn.
     pub fn input(&mut self, who: usize, input: CellInput) {
         if let Some(up) = &mut self.machines[who].up {
             up.inbox.push(input);
@@ -375,7 +375,8 @@ impl World {
             return Ok(());
         }
         let mut out = std::mem::take(&mut up.out);
-        // Done and told in one moment: what is applied, the oracle hears of.
+        // Run the work and report it in the same turn, so the oracle sees everything that is
+        // applied.
         if std::mem::take(&mut up.worked)
             && let Some(work) = up.work.take()
         {
@@ -481,7 +482,7 @@ impl World {
             _ => {}
         }
         if self.ambush > 0 && is_decision(event) && self.rng.one_in(self.ambush) {
-            // Some of what it sends now still leaves, some is lost with it.
+            // Some of its outgoing messages still leave; the rest die with the process.
             let wait = self.rng.below(1_500);
             self.after(wait, Event::Ambush { who, life: self.machines[who].lives });
         }
@@ -534,7 +535,7 @@ impl World {
                     self.input(who, CellInput::Persisted(seq));
                 }
             }
-            // A node whose journal fails stops; its supervisor starts it again.
+            // A node stops when its journal fails, and its supervisor restarts it.
             Err(e) => {
                 self.say(who, || format!("stops: {e}"));
                 self.kill(who, false);
@@ -553,7 +554,7 @@ impl World {
         Ok(())
     }
 
-    /// A long command is done, and the state comes back in a turn of its own.
+    /// Marks a long command as finished. The cell gets its state back in the next turn.
     fn worked(&mut self, who: usize) {
         if let Some(up) = &mut self.machines[who].up {
             up.worked = true;
@@ -626,7 +627,7 @@ impl World {
         Ok(())
     }
 
-    /// The process ends; `power`: with the whole machine.
+    /// Kills the process. With `power`, the whole machine loses power.
     pub fn kill(&mut self, who: usize, power: bool) {
         if self.machines[who].up.is_none() {
             return;
@@ -638,7 +639,7 @@ impl World {
         for watcher in self.watchers.iter_mut().filter(|w| w.at == Some(who)) {
             watcher.at = None;
         }
-        // The connections of a process that died are closed, those of a machine hang.
+        // A dead process's connections close, whereas those of a dead machine may hang.
         for to in 0..self.machines.len() {
             if to != who && (!power || self.rng.one_in(2)) && self.network.carries(who, to) {
                 self.after(400, Event::Disconnect { from: id, to });

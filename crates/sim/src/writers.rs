@@ -1,6 +1,6 @@
-//! Users who write, each a key of his own, and an administrator who withdraws their rights
-//! meanwhile, and grants them again. They ask any member, which checks by the users that it
-//! knows, as the door does.
+//! Simulated users that each write their own key, and an administrator that revokes and regrants
+//! their permissions. Requests go to any member, which authorizes them against its local auth
+//! state, as the API does.
 
 use crate::client::{PATIENCE_US, put};
 use crate::oracle::Found;
@@ -17,11 +17,11 @@ struct Busy {
     deadline: u64,
 }
 
-/// See the file's header.
+/// A simulated writer or administrator.
 #[derive(Default)]
 pub struct Writer {
     busy: Option<Busy>,
-    /// Takes nothing more up.
+    /// Whether it has stopped issuing requests.
     pub resting: bool,
 }
 
@@ -32,12 +32,12 @@ impl Writer {
 }
 
 impl World {
-    /// The administrator comes after those who write.
+    /// The administrator is numbered after the writers.
     fn is_administrator(&self, number: usize) -> bool {
         number as u64 == self.scenario.writers
     }
 
-    /// A writer, or the administrator, looks what to do next.
+    /// Runs the next step of a writer or the administrator.
     pub fn writer(&mut self, number: usize) {
         let think = match self.is_administrator(number) {
             true => self.rng.between(50_000, 400_000),
@@ -76,7 +76,8 @@ impl World {
         self.input(who, CellInput::Propose { ticket: ticket.1, work });
     }
 
-    /// Withdraws somebody's right, or gives it back; as far as a member knows, who may be behind.
+    /// Picks a change that revokes or restores a permission, based on a member's possibly stale
+    /// view.
     fn any_change(&mut self, users: &Users) -> UsersChange {
         let name = name_of(self.rng.below(self.scenario.writers) as usize);
         let own = own_key(&name);
@@ -89,7 +90,7 @@ impl World {
         }
     }
 
-    /// A writer's request was answered.
+    /// Handles the response to a writer's request.
     pub fn writer_done(
         &mut self,
         number: usize,
@@ -110,7 +111,7 @@ impl World {
         self.oracle.answered(busy.ticket, busy.frontier, &answer)
     }
 
-    /// A command as a member is asked for it by `root`, if access is checked.
+    /// Encodes a command, authorized as `root` at member `who` if access control is enabled.
     pub(crate) fn by_root(&self, who: usize, command: Command) -> Bytes {
         match &self.machines[who].up {
             Some(up) => up.cell.published().own(command).encode(),

@@ -1,5 +1,5 @@
-//! Known good and known bad histories: each checker lets the first pass and stops the second,
-//! by its own rule.
+//! Known good and bad histories. Each checker must accept the good ones and reject the bad ones
+//! under its own rule.
 
 use crate::locks::Locks;
 use crate::logs::Logs;
@@ -37,7 +37,7 @@ fn watch(end: &'static [u8]) -> Watcher {
     Watcher::new(0, KeyRange { key: Bytes::from_static(key), end: Bytes::from_static(end) }, false)
 }
 
-/// A watch is sent these revisions, one after another.
+/// Delivers these revisions to a watch in order.
 fn sent(mut watch: Watcher, revisions: &[Revision], model: &Model) -> (&'static str, u64) {
     let mut all = revisions.iter();
     let done = all.try_for_each(|r| watch.take(r.revision, &r.events, false, model));
@@ -49,11 +49,11 @@ fn watches() {
     let model = model();
     let made = model.revisions.clone();
     assert_eq!(sent(watch(b"\0"), &made, &model), ("none", 4));
-    // Of one key: the others are no gap.
+    // For a single-key watch, changes to other keys are not a gap.
     let of_a = [made[0].clone(), made[2].clone()];
     assert_eq!(sent(watch(b""), &of_a, &model), ("none", 2));
 
-    // A gap, at a stretch and between two; the wrong order; one that comes again.
+    // Gaps at the start and in the middle, wrong order, and a duplicate.
     assert_eq!(sent(watch(b"\0"), &made[1..], &model).0, "watch");
     assert_eq!(sent(watch(b"\0"), &of_a, &model).0, "watch");
     assert_eq!(sent(watch(b""), &of_a[1..], &model).0, "watch");
@@ -61,7 +61,7 @@ fn watches() {
     assert_eq!(sent(watch(b"\0"), &turned, &model).0, "watch");
     let again = [made[0].clone(), made[0].clone()];
     assert_eq!(sent(watch(b"\0"), &again, &model).0, "watch");
-    // An event that is left out, changed, or was never made.
+    // A missing, altered or invented event.
     let mut none = made.clone();
     none[1].events.clear();
     assert_eq!(sent(watch(b"\0"), &none, &model).0, "watch");
@@ -71,7 +71,7 @@ fn watches() {
     let mut never = made.clone();
     never.push(Revision { revision: 6, ..made[3].clone() });
     assert_eq!(sent(watch(b"\0"), &never, &model).0, "watch");
-    // A note of progress that passes an event.
+    // A progress notification that skips an event.
     assert_eq!(rule(watch(b"\0").passed(3, &model)), "watch");
     assert_eq!(rule(watch(b"").passed(2, &model)), "none");
 }
@@ -83,7 +83,7 @@ fn sequencer(token: i64, mode: Mode) -> Sequencer {
 #[test]
 fn locks() {
     let (x, s) = (Mode::Exclusive, Mode::Shared);
-    // One after another, and sharers beside each other.
+    // Successive holders, and concurrent shared holders.
     let mut good = Locks::default();
     assert_eq!(rule(good.holds(&sequencer(5, x), 1, 0, (100, 150))), "none");
     assert_eq!(rule(good.holds(&sequencer(7, s), 2, 150, (300, 300))), "none");
@@ -91,7 +91,7 @@ fn locks() {
     good.gave_up(b"lock", 2, false);
     good.gave_up(b"lock", 3, false);
     assert_eq!(rule(good.holds(&sequencer(9, x), 4, 170, (300, 300))), "none");
-    // Renewed by its own holder; another lock is another lock.
+    // The holder may renew, and different locks are independent.
     assert_eq!(rule(good.holds(&sequencer(9, x), 4, 200, (400, 400))), "none");
     let other = Sequencer { name: b"other".to_vec(), ..sequencer(10, x) };
     assert_eq!(rule(good.holds(&other, 5, 200, (400, 400))), "none");
@@ -109,7 +109,7 @@ fn locks() {
     let mut lost = held(x);
     lost.gave_up(b"lock", 1, true);
     assert_eq!(rule(lost.holds(&sequencer(6, x), 2, 149, (200, 200))), "lock-delay");
-    // Clocks that jumped end what was promised by them.
+    // A clock jump shortens guarantees.
     let mut jumped = held(x);
     jumped.jump(60);
     assert_eq!(rule(jumped.holds(&sequencer(6, x), 2, 90, (200, 200))), "none");
@@ -128,7 +128,7 @@ fn fences() {
     assert_eq!(after((6, s), (5, s), (10, 11)), "none");
     assert_eq!(after((6, x), (5, x), (10, 11)), "fence");
     assert_eq!(after((6, s), (5, x), (10, 11)), "fence");
-    // Told in the other order, they are the same.
+    // The order of reporting does not matter.
     assert_eq!(after((6, x), (5, x), (11, 10)), "none");
     assert_eq!(after((5, x), (6, x), (11, 10)), "fence");
 }
@@ -140,7 +140,7 @@ fn entry(index: u64, term: u64, ticket: u64, command: &Command) -> Agreed {
 
 #[test]
 fn leases() {
-    // Lease 9 lives until its time by the leader's clock: then it is ended at `now`, µs.
+    // Lease 9 has run out by the leader's clock and is expired at `now`, in µs.
     let ended_at = |now: u64, jump: u64| {
         let mut oracle = Oracle::new(1, 0);
         let grant = Command::LeaseGrant { id: 9, ttl: 2, clock: 0 };
@@ -160,7 +160,7 @@ fn leases() {
 
 #[test]
 fn rights() {
-    // One writer, whose right is known at revision 8 of users, and withdrawn between his writes.
+    // One writer, authorized at auth revision 8, loses the permission between two writes.
     let mut oracle = Oracle::new(1, 1);
     let checked = |command| Command::Checked { revision: 8, command: Box::new(command) };
     let forbid = Command::Users(UsersChange::Forbid("w0".into(), own_key("w0")));
@@ -176,7 +176,7 @@ fn rights() {
     assert_eq!(rule(oracle.revisions(NodeId(1), &[late])), "rights");
 }
 
-/// One that has seen three entries of ballot 2: puts of node 1, by tickets 1 to 3.
+/// Returns an oracle that has seen three entries in ballot 2: puts from node 1, tickets 1 to 3.
 fn oracle() -> Oracle {
     let mut oracle = Oracle::new(1, 0);
     for (n, value) in [(1, "1"), (2, "2"), (3, "3")] {
@@ -212,7 +212,7 @@ fn what_is_agreed_on() {
 fn what_clients_are_told() {
     let one = NodeId(1);
     let answer = |revision| Ok((Outcome::Put(None), revision));
-    // The second put made revision 3; index 2 had been seen when it began.
+    // The second put created revision 3. Index 2 had been observed when it began.
     let answered = |ticket, frontier, revision| {
         rule(oracle().answered((one, ticket), frontier, &answer(revision)))
     };
@@ -220,14 +220,14 @@ fn what_clients_are_told() {
     assert_eq!(answered(2, 2, 4), "answers");
     assert_eq!(answered(7, 2, 3), "answers");
     assert_eq!(answered(2, 3, 3), "linearizability");
-    // Refused is refused, before and after.
+    // A refused request must not take effect, either before or after the refusal.
     assert_eq!(rule(oracle().was_refused((one, 7))), "none");
     assert_eq!(rule(oracle().was_refused((one, 2))), "refused means nothing changed");
     let mut refused = oracle();
     refused.was_refused((one, 4)).expect("not applied");
     let late = refused.applied(one, entry(5, 2, 4, &put("a", "4")), 0);
     assert_eq!(rule(late), "refused means nothing changed");
-    // Reads: of the newest that was seen, or later.
+    // A read must be at least as new as the latest observed index.
     assert_eq!(rule(oracle().read(4, 4)), "none");
     assert_eq!(rule(oracle().read(3, 4)), "linearizability");
 }
@@ -252,7 +252,7 @@ fn written(index: u64, term: u64, data: &'static str) -> Entry {
     Entry { index, term, kind: EntryKind::Command, data: Bytes::from_static(data.as_bytes()) }
 }
 
-/// A record of Raft's with entries of these places and ballots.
+/// Builds a Raft record with entries at these indices and ballots.
 fn record(entries: &[(u64, u64)], data: &'static str) -> RecordView {
     let all: Vec<Entry> = entries.iter().map(|(i, t)| written(*i, *t, data)).collect();
     let (hard, first) = (raft::HardState::default(), entries[0].0);
@@ -262,7 +262,7 @@ fn record(entries: &[(u64, u64)], data: &'static str) -> RecordView {
 #[test]
 fn logs_that_match() {
     let (one, two) = (NodeId(1), NodeId(2));
-    // The first member wrote three entries, the second one writes these.
+    // The first member wrote three entries; the second writes `records`.
     let second = |records: &[RecordView]| {
         let mut logs = Logs::default();
         logs.wrote(one, &record(&[(2, 1), (3, 1), (4, 2)], "a")).expect("the first");
@@ -270,13 +270,13 @@ fn logs_that_match() {
     };
     assert_eq!(second(&[record(&[(2, 1), (3, 1), (4, 2)], "a")]), "none");
     assert_eq!(second(&[record(&[(4, 2), (5, 2)], "a")]), "none");
-    // Other entries of other ballots are in conflict, and one of them will go.
+    // Entries from different ballots may conflict; one of them will be truncated.
     assert_eq!(second(&[record(&[(2, 1), (3, 3)], "a"), record(&[(3, 1)], "a")]), "none");
 
     assert_eq!(second(&[record(&[(4, 2)], "b")]), "log matching");
     assert_eq!(second(&[record(&[(3, 2), (4, 2)], "a")]), "log matching");
     assert_eq!(second(&[record(&[(3, 2)], "a"), record(&[(4, 2)], "a")]), "log matching");
-    // What a crash took is not in the log any more.
+    // Entries lost in a crash are no longer in the log.
     let mut logs = Logs::default();
     logs.wrote(one, &record(&[(3, 1), (4, 2)], "a")).expect("the first");
     logs.wrote(two, &record(&[(3, 2)], "a")).expect("lost");
@@ -284,7 +284,7 @@ fn logs_that_match() {
     assert_eq!(rule(logs.wrote(two, &record(&[(4, 2)], "a"))), "none");
 }
 
-/// Three entries were agreed on, the last one in ballot 2.
+/// Returns logs with three committed entries, the last from ballot 2.
 fn agreed() -> Logs {
     let mut logs = Logs::default();
     for (index, term) in [(2, 1), (3, 1), (4, 2)] {
@@ -303,15 +303,15 @@ fn leaders_are_complete() {
     };
     assert_eq!(leads(&[(2, 1), (3, 1), (4, 2)], 3, 0), "none");
     assert_eq!(leads(&[(2, 1), (3, 1), (4, 2), (5, 2)], 3, 0), "none");
-    // What was agreed on in its own ballot, or later, it need not have.
+    // A leader need not have entries committed in its own ballot or later.
     assert_eq!(leads(&[(2, 1), (3, 1)], 2, 0), "none");
     assert_eq!(leads(&[(2, 1), (3, 1)], 3, 0), "leader completeness");
     assert_eq!(leads(&[(2, 1), (3, 1), (4, 1), (5, 1)], 3, 0), "leader completeness");
-    // Its state came by a snapshot, which covers that.
+    // Its state came from a snapshot that covers the entry.
     assert_eq!(leads(&[(2, 1), (3, 1), (4, 1), (5, 1)], 3, 4), "none");
     assert_eq!(rule(agreed().wrote(one, &record(&[(4, 3)], "a"))), "leader completeness");
 
-    // Multi-Paxos: a later ballot has the same value there, one before may have had another.
+    // Multi-Paxos: later ballots must accept the chosen value; earlier ones may differ.
     let accepts = |ballot, term| {
         let accepted = vec![(ballot, written(4, term, "a").into())];
         let record =

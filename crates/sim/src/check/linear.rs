@@ -1,37 +1,36 @@
-//! Is a history of a few keys linearizable? (Wing and Gong's search with
-//! Lowe's memory of visited states.) Times are any growing numbers; an
-//! operation without an end may take effect at any time after its start.
+//! Linearizability checker for histories over a few keys (Wing and Gong's search with Lowe's
+//! memoization of visited states). Times are arbitrary increasing numbers. An operation without an
+//! end may take effect at any time after its start.
 
 use std::collections::BTreeSet;
 
-/// Something that a client did.
+/// A client operation.
 #[derive(Clone, Debug)]
 pub struct Op {
-    /// When it began.
+    /// Invocation time.
     pub start: u64,
-    /// `None`: its outcome is not known.
+    /// Response time, or `None` if the outcome is unknown.
     pub end: Option<u64>,
-    /// What it was for each of its keys (numbers from 0 on): all of it at once, as a
-    /// transaction is.
+    /// The action on each key (numbered from 0). All take effect atomically, as in a transaction.
     pub parts: Vec<(usize, Kind)>,
 }
 
-/// What a client did with a key, or would have done.
+/// An action, completed or attempted, on one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Wrote this value (values are unique; 0 is the state before any write).
     Write(u64),
     /// Read this value.
     Read(u64),
-    /// Wrote the second where it found the first (without an outcome: or found
-    /// another, and wrote nothing, to no key).
+    /// Compare-and-swap from the first value to the second. If the outcome is unknown, the
+    /// comparison may have failed, and then no key was written.
     Swap(u64, u64),
 }
 
-/// Whether some order explains the history.
+/// Returns whether some sequential order explains the history.
 pub fn is_linearizable(history: &[Op]) -> bool {
-    // A read without an answer says nothing, and a write without one that nobody
-    // read can always be thought to come after everything.
+    // An unanswered read carries no information, and an unanswered write that nobody read can
+    // always be ordered last.
     let met = |key: usize, v: u64| {
         history.iter().any(|o| {
             let read = o.end.is_some() && o.parts.contains(&(key, Kind::Read(v)));
@@ -54,7 +53,7 @@ pub fn is_linearizable(history: &[Op]) -> bool {
     search(&ops, &mut done, vec![0; keys], &mut BTreeSet::new())
 }
 
-/// What the keys hold after an operation; `None`: it found something else there.
+/// Returns the keys' values after `op`, or `None` if `op` observed different values.
 fn after(op: &Op, values: &[u64]) -> Option<Vec<u64>> {
     let mut next = values.to_vec();
     for (key, kind) in &op.parts {
@@ -82,7 +81,7 @@ fn search(
     if !seen.insert((open, values.clone())) {
         return false;
     }
-    // Only an operation that starts before every open one has ended can be next.
+    // The next operation must start before any remaining operation ends.
     let first_end =
         ops.iter().zip(done.iter()).filter(|(_, d)| !**d).filter_map(|(o, _)| o.end).min();
     for i in 0..ops.len() {
@@ -111,15 +110,15 @@ fn the_checker_tells_good_from_bad() {
     // Overlapping: either order.
     assert!(is_linearizable(&[op(1, 5, w(1)), op(2, 6, w(2)), op(7, 8, r(1))]));
     assert!(is_linearizable(&[op(1, 5, w(1)), op(2, 3, r(0)), op(4, 6, r(1))]));
-    // A stale read, a lost write, a value from nowhere, a value that comes back.
+    // A stale read, a lost write, a value never written, and an old value that reappears.
     assert!(!is_linearizable(&[op(1, 2, w(1)), op(3, 4, w(2)), op(5, 6, r(1))]));
     assert!(!is_linearizable(&[op(1, 2, w(1)), op(3, 4, r(0))]));
     assert!(!is_linearizable(&[op(1, 2, w(1)), op(3, 4, r(9))]));
     assert!(!is_linearizable(&[op(1, 9, w(1)), op(2, 3, r(1)), op(4, 5, r(0))]));
-    // An unknown write may count late, or never.
+    // An indeterminate write may take effect late, or never.
     assert!(is_linearizable(&[unknown(w(1)), op(2, 3, r(0)), op(4, 5, r(1))]));
     assert!(!is_linearizable(&[unknown(w(1)), op(2, 3, r(1)), op(4, 5, r(0))]));
-    // Swaps: one of two from the same value, and never from a value that is gone.
+    // Only one of two swaps from the same value succeeds, and none from an overwritten value.
     let s = Kind::Swap;
     assert!(is_linearizable(&[op(1, 2, w(1)), op(3, 4, s(1, 2)), op(5, 6, r(2))]));
     assert!(!is_linearizable(&[op(1, 2, w(1)), op(3, 4, s(1, 2)), op(5, 6, s(1, 3))]));
@@ -129,7 +128,7 @@ fn the_checker_tells_good_from_bad() {
     assert!(!is_linearizable(&[unknown(s(0, 4)), op(2, 3, w(1)), op(4, 5, r(4))]));
 }
 
-/// Two keys, each of which by itself would be well in all of these.
+/// Each of the two keys would be linearizable alone in all of these histories.
 #[test]
 fn the_checker_tells_good_transactions_from_bad() {
     use Kind::{Read, Swap, Write};
@@ -139,18 +138,18 @@ fn the_checker_tells_good_transactions_from_bad() {
     let one = txn(1, 9, Write(1), Write(1));
     assert!(is_linearizable(&[one.clone(), a(2, 3, Read(0)), b(4, 5, Read(1))]));
     assert!(is_linearizable(&[one.clone(), txn(2, 3, Read(1), Read(1)), b(4, 5, Read(1))]));
-    // Half of it is seen: by two reads, and by one.
+    // Half of the transaction is visible, to two reads or to one.
     assert!(!is_linearizable(&[one.clone(), a(2, 3, Read(1)), b(4, 5, Read(0))]));
     assert!(!is_linearizable(&[one.clone(), txn(2, 3, Read(1), Read(0))]));
-    // Two at once have one order for both keys.
+    // Concurrent transactions have the same order on both keys.
     let two = txn(1, 9, Write(2), Write(2));
     let after = |x, y| [one.clone(), two.clone(), a(10, 11, Read(x)), b(12, 13, Read(y))];
     assert!(is_linearizable(&after(1, 1)) && is_linearizable(&after(2, 2)));
     assert!(!is_linearizable(&after(1, 2)));
-    // Each writes what the other has read as it was: one must have come first.
+    // Write skew: each overwrites what the other read, but one must have come first.
     assert!(is_linearizable(&[txn(1, 9, Read(0), Write(1)), txn(1, 9, Write(1), Read(1))]));
     assert!(!is_linearizable(&[txn(1, 9, Read(0), Write(1)), txn(1, 9, Write(1), Read(0))]));
-    // Without an outcome it took effect as a whole, or not at all.
+    // An indeterminate transaction took effect entirely or not at all.
     let unknown = Op { end: None, ..one };
     assert!(is_linearizable(&[unknown.clone(), b(2, 3, Read(0)), a(4, 5, Read(1))]));
     assert!(!is_linearizable(&[unknown, a(2, 3, Read(1)), b(4, 5, Read(0))]));

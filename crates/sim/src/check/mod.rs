@@ -1,4 +1,4 @@
-//! Checkers that know nothing of the simulator.
+//! History checkers that are independent of the simulator.
 
 pub mod linear;
 pub mod serial;

@@ -1,27 +1,27 @@
-//! Is a history of transactions strictly serialisable? Clients append unique numbers to lists and
-//! read lists (Elle's list-append: Kingsbury and Alvaro, VLDB'20). The lists as they are in the end
-//! tell who wrote after whom; what each read tells between which of them it was. If these
-//! orders, together with that of real time, make a circle, no order explains the history.
+//! Strict serialisability checker. Clients append unique numbers to lists and read lists (Elle's
+//! list-append: Kingsbury and Alvaro, VLDB'20). The final lists give the order of writes, and each
+//! read falls between two of them. If these dependencies and the real-time order form a cycle, no
+//! serial order explains the history.
 
 use std::collections::BTreeMap;
 
-/// The number of a list.
+/// A list's ID.
 pub type Key = u64;
 
-/// What a client did.
+/// A client transaction.
 #[derive(Clone, Debug, Default)]
 pub struct Txn {
-    /// When it began.
+    /// Invocation time.
     pub start: u64,
-    /// When it was answered; `None`: its outcome is not known.
+    /// Response time, or `None` if the outcome is unknown.
     pub end: Option<u64>,
-    /// Lists that it found.
+    /// The lists that it read.
     pub reads: Vec<(Key, Vec<u64>)>,
-    /// What it appended to which list.
+    /// The values that it appended, with their lists.
     pub appends: Vec<(Key, u64)>,
 }
 
-/// Checks a history against the lists as they are in the end; `Err` says what no order explains.
+/// Checks a history against the final lists. The error describes the anomaly.
 pub fn check(txns: &[Txn], lists: &BTreeMap<Key, Vec<u64>>) -> Result<(), String> {
     let empty = Vec::new();
     let list = |key: &Key| lists.get(key).unwrap_or(&empty);
@@ -68,8 +68,8 @@ pub fn check(txns: &[Txn], lists: &BTreeMap<Key, Vec<u64>>) -> Result<(), String
     }
 }
 
-/// Who was answered comes before whoever began later. Moments stand between them, each before the
-/// next: an edge for each pair would be too many.
+/// Adds real-time edges: a completed transaction precedes all that start later. The edges pass
+/// through a chain of time nodes, because one edge per pair would be too many.
 fn real_time(txns: &[Txn], after: &mut Vec<Vec<usize>>) {
     let mut ends: Vec<(u64, usize)> =
         txns.iter().enumerate().filter_map(|(number, txn)| Some((txn.end?, number))).collect();
@@ -88,7 +88,7 @@ fn real_time(txns: &[Txn], after: &mut Vec<Vec<usize>>) {
     }
 }
 
-/// Places that lead back to the first of them.
+/// Returns the nodes of a cycle, if there is one.
 fn circle(after: &[Vec<usize>]) -> Option<Vec<usize>> {
     #[derive(Clone, Copy, PartialEq)]
     enum Mark {
@@ -102,7 +102,7 @@ fn circle(after: &[Vec<usize>]) -> Option<Vec<usize>> {
             continue;
         }
         marks[start] = Mark::Open;
-        // Each with the next of its edges.
+        // Each node is paired with its next edge to visit.
         let mut path = vec![(start, 0)];
         while let Some((place, edge)) = path.last_mut() {
             let Some(&next) = after[*place].get(*edge) else {

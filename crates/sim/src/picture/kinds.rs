@@ -1,9 +1,9 @@
-//! What a message is about, in words that hold for all protocols.
+//! Protocol-independent message categories.
 
 use synod_cell::PeerMessage;
 use synod_consensus::{Message, paxos, raft, zab};
 
-/// See the file's header.
+/// The category of a peer message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     Election,
@@ -17,7 +17,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// All of them, in the order of the legend.
+    /// All kinds, in legend order.
     pub const ALL: [Kind; 8] = [
         Kind::Election,
         Kind::Entries,
@@ -41,7 +41,7 @@ impl Kind {
         }
     }
 
-    /// In the legend.
+    /// Returns the legend label.
     pub fn words(self) -> &'static str {
         match self {
             Kind::Election => "election: votes, promises, epochs, who leads",
@@ -55,7 +55,7 @@ impl Kind {
         }
     }
 
-    /// Colour, and dashes for those who see no colours.
+    /// Returns the colour, and a dash pattern for colour-blind readers.
     pub fn look(self) -> (&'static str, &'static str) {
         match self {
             Kind::Election => ("#7d3c98", "none"),
@@ -103,7 +103,7 @@ fn of_zab(body: &zab::Body) -> Kind {
     }
 }
 
-/// The name of the innermost thing in what `Debug` says of a message.
+/// Extracts the name of the message body's variant from `Debug` output.
 pub fn word(debug: &str) -> String {
     let body = debug.split_once("body: ").map_or(debug, |(_, body)| body);
     body.chars().take_while(|c| c.is_alphanumeric()).collect()

@@ -1,4 +1,4 @@
-//! What a run looked like: a line for each event, and what a space-time diagram is drawn from.
+//! The trace of a run: one line per event, and the data for a space-time diagram.
 
 mod kinds;
 mod svg;
@@ -7,20 +7,20 @@ use kinds::Kind;
 use synod_base::NodeId;
 use synod_cell::PeerMessage;
 
-/// Arrows in a diagram at most: more cannot be told apart.
+/// Maximum number of arrows in a diagram. More would be unreadable.
 const ARROWS_MAX: usize = 4_000;
 
-/// No run lasts so long, µs: what is added to it still is a time.
+/// A time beyond any run, in µs, that can be added to without overflow.
 const LATEST: u64 = 1 << 50;
 
 struct Arrow {
     from: usize,
     to: usize,
     sent: u64,
-    /// `None`: it was lost.
+    /// `None` if the message was lost.
     arrives: Option<u64>,
     kind: Kind,
-    /// The protocol's own word for it.
+    /// The protocol's own name for the message.
     name: String,
 }
 
@@ -30,10 +30,10 @@ struct Mark {
     text: String,
 }
 
-/// Something that lasts.
+/// A time span in the diagram.
 struct Stretch {
     what: What,
-    /// The machines that it concerns.
+    /// The affected machines.
     lanes: Vec<usize>,
     from: u64,
     until: Option<u64>,
@@ -43,13 +43,13 @@ struct Stretch {
 enum What {
     /// A process runs.
     Runs,
-    /// It leads.
+    /// The process is the leader.
     Leads,
-    /// A fault, by its number in the schedule, in words.
+    /// A fault, with its schedule number and description.
     Fault(usize, String),
 }
 
-/// Gathers nothing unless asked to.
+/// The trace recorder. Records nothing unless enabled.
 pub struct Picture {
     on: bool,
     from: u64,
@@ -60,9 +60,9 @@ pub struct Picture {
     too_many: bool,
     marks: Vec<Mark>,
     stretches: Vec<Stretch>,
-    /// (when, machine, up to which index it has applied)
+    /// (time, machine, applied index)
     commits: Vec<(u64, usize, u64)>,
-    /// Whose lane it is: (machine, id), as they began to run.
+    /// Lane labels as (machine, ID), in start order.
     names: Vec<(usize, NodeId)>,
 }
 
@@ -70,7 +70,7 @@ fn stamp(now: u64) -> String {
     format!("{:>6}.{:03} ms", now / 1_000, now % 1_000)
 }
 
-/// How a node is called everywhere.
+/// Returns a node's display name.
 pub fn name(id: NodeId) -> String {
     format!("n{id}")
 }
@@ -80,7 +80,7 @@ impl Picture {
         Picture { on: false, ..Picture::of(0, 0) }
     }
 
-    /// Of the time between; at least a millisecond of it.
+    /// Creates a recorder that draws `from..=to`, widened to at least one millisecond.
     pub fn of(from: u64, to: u64) -> Picture {
         let from = from.min(LATEST);
         Picture {
@@ -97,7 +97,7 @@ impl Picture {
         }
     }
 
-    /// Whether this is within what is drawn.
+    /// Returns whether `at` is in the drawn interval.
     fn shows(&self, at: u64) -> bool {
         self.on && (self.from..=self.to).contains(&at)
     }
@@ -124,7 +124,7 @@ impl Picture {
         }
     }
 
-    /// A fault strikes these machines; one that is over at once has no end.
+    /// Records the start of a fault on these machines.
     pub fn fault(&mut self, now: u64, number: usize, lanes: Vec<usize>, text: String) {
         if self.on {
             self.lines.push(format!("{}       fault {number}: {text}", stamp(now)));
@@ -132,12 +132,12 @@ impl Picture {
         }
     }
 
-    /// A fault is over.
+    /// Records the end of a fault.
     pub fn fault_ends(&mut self, now: u64, number: usize) {
         self.end(now, |s| matches!(s.what, What::Fault(n, _) if n == number));
     }
 
-    /// All faults are over.
+    /// Records the end of all faults.
     pub fn faults_end(&mut self, now: u64) {
         if self.on {
             self.lines.push(format!("{}       all faults are over", stamp(now)));
@@ -167,7 +167,7 @@ impl Picture {
         self.end(now, |s| s.lanes == [who] && s.what == What::Leads);
     }
 
-    /// A member has applied all up to here: it is committed.
+    /// Records that a member has applied, and thus committed, everything up to `index`.
     pub fn committed(&mut self, now: u64, who: usize, index: u64) {
         if self.shows(now) {
             self.commits.push((now, who, index));

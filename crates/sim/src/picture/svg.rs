@@ -1,18 +1,18 @@
-//! The space-time diagram: time runs downwards, each node is a line, each message an arrow.
+//! Renders the space-time diagram: time runs downwards, each node is a lane, and each message is an
+//! arrow.
 //!
-//! Left of a lane stand the faults that strike it and what is committed there, right of it what
-//! happens. Of two texts that would overprint each other the later one moves down, and a thin
-//! line leads back to its moment.
+//! Faults and commits appear to the left of a lane, and events to its right. When two labels would
+//! overlap, the later one moves down and a thin line connects it to its time.
 
 use super::kinds::Kind;
 use super::{Picture, Stretch, What, name};
 use std::fmt::Write as _;
 
-/// From lane to lane, before the first, and above them.
+/// Lane spacing, left margin and row height.
 const LANE: f64 = 440.0;
 const LEFT: f64 = 300.0;
 const ROW: f64 = 13.0;
-/// Texts of a lane: so many characters to its left and right.
+/// Maximum label lengths to the left and right of a lane.
 const FAULT_CHARS: usize = 22;
 const TEXT_CHARS: usize = 44;
 const CHAR: f64 = 5.7;
@@ -20,7 +20,7 @@ const FAULT: &str = "#c0392b";
 
 fn escape(text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    // What XML has no room for.
+    // XML does not allow most control characters.
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
@@ -35,14 +35,14 @@ fn lane(who: usize) -> f64 {
     LEFT + LANE * who as f64
 }
 
-/// Texts that stand below each other in a column.
+/// A column of non-overlapping labels.
 #[derive(Default)]
 struct Column {
     free: f64,
 }
 
 impl Column {
-    /// Where a text goes that would best stand at `y`.
+    /// Reserves and returns the first free position at or below `y`.
     fn place(&mut self, y: f64) -> f64 {
         let at = y.max(self.free);
         self.free = at + ROW;
@@ -64,14 +64,14 @@ impl Picture {
         95.0 + ROW * Kind::ALL.len() as f64
     }
 
-    /// Tall enough for the time, and for the fullest column.
+    /// Returns a height that fits both the time span and the fullest column.
     fn height(&self, machines: usize) -> f64 {
         let most = |who| {
             let marks = self.marks.iter().filter(|m| m.who == who).count();
             marks.max(self.faults().filter(|(s, _)| s.lanes.contains(&who)).count())
         };
         let rows = (0..machines).map(most).max().unwrap_or(0) as f64;
-        // A message takes a seventh of a millisecond: in a short time its arrow is to lean.
+        // A message takes about 1/7 ms. For short spans, scale up so that its arrow slopes.
         let ms = (self.to - self.from) as f64 / 1_000.0;
         let time = (ms * 150.0).min(3_000.0).max((ms * 6.0).min(6_000.0)).max(400.0);
         time.max(rows * ROW * 1.2)
@@ -88,11 +88,11 @@ impl Picture {
         s.from <= self.to && s.until.is_none_or(|u| u >= self.from)
     }
 
-    /// Draws it.
+    /// Renders the diagram as SVG.
     pub fn svg(&self, machines: usize) -> String {
         let height = self.height(machines);
         let (width, bottom) = (lane(machines) - 130.0, self.top() + height);
-        // The last texts of a full column may stand below the last moment.
+        // The last labels of a full column may extend below the end time.
         let all = bottom + 20.0 + ROW * 12.0;
         let mut s = format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{all}\" \
@@ -185,13 +185,13 @@ impl Picture {
         );
     }
 
-    /// What lasts: lives and leaderships on the lanes, faults beside them.
+    /// Draws uptime and leadership spans on the lanes, and faults beside them.
     fn stretches(&self, s: &mut String, height: f64) {
         for stretch in self.stretches.iter().filter(|stretch| self.overlaps(stretch)) {
             let (look, beside) = match stretch.what {
                 What::Runs => ("stroke=\"#2563a8\" stroke-width=\"3\"", 0.0),
                 What::Leads => ("stroke=\"#1e8449\" stroke-width=\"7\"", 0.0),
-                // Those of one time stand side by side.
+                // Draw concurrent faults side by side.
                 What::Fault(number, _) => {
                     let look = "stroke=\"#e67e22\" stroke-opacity=\"0.45\" stroke-width=\"8\"";
                     (look, 12.0 + 10.0 * (number % 3) as f64)
@@ -207,7 +207,7 @@ impl Picture {
                     b.max(a + 2.0)
                 );
                 if matches!(&stretch.what, What::Fault(_, text) if text.contains(" is paused")) {
-                    // Its lane has gaps: it is there, and does nothing.
+                    // Dash the lane of a paused process.
                     let _ = writeln!(
                         s,
                         "<line x1=\"{0}\" x2=\"{0}\" y1=\"{a:.1}\" y2=\"{b:.1}\" \
@@ -220,7 +220,7 @@ impl Picture {
     }
 
     fn messages(&self, s: &mut String, height: f64) {
-        // Those that matter more lie above.
+        // Draw heartbeats beneath the other messages.
         let faint = |a: &&super::Arrow| a.kind == Kind::Heartbeat;
         let (below, above): (Vec<_>, Vec<_>) = self.arrows.iter().partition(faint);
         for a in below.into_iter().chain(above) {
@@ -235,13 +235,13 @@ impl Picture {
                     );
                     (x2, self.y(at, height), look)
                 }
-                // It is still on its way at the last moment.
+                // The message is still in flight at the end.
                 Some(at) => {
                     let part = (self.to - a.sent) as f64 / (at - a.sent).max(1) as f64;
                     let look = format!("stroke=\"{colour}\" stroke-dasharray=\"{dash}\"");
                     (x1 + (x2 - x1) * part, self.y(self.to, height), look)
                 }
-                // A lost one ends half-way.
+                // A lost message ends halfway.
                 None => {
                     let look = format!("stroke=\"{FAULT}\" stroke-dasharray=\"2 3\"");
                     ((x1 + x2) / 2.0, y1, look)
@@ -256,7 +256,7 @@ impl Picture {
         }
     }
 
-    /// Ticks where a node applied something, with the index where there is room for it.
+    /// Draws a tick for each applied entry, with its index if there is room.
     fn commits(&self, s: &mut String, who: usize, height: f64) {
         let mut column = Column::default();
         for (at, _, index) in self.commits.iter().filter(|c| c.1 == who) {
@@ -321,7 +321,7 @@ impl Picture {
     }
 }
 
-/// From a moment on a lane to a text that stands further down.
+/// Draws a line from a point on a lane to its label.
 fn leader(s: &mut String, from: (f64, f64), to: (f64, f64)) {
     let _ = writeln!(
         s,
@@ -330,7 +330,7 @@ fn leader(s: &mut String, from: (f64, f64), to: (f64, f64)) {
     );
 }
 
-/// A text on white, so that arrows do not cross it; `all` of it shows when it is pointed at.
+/// Draws a label on white, so that arrows do not cross it. `all` is its tooltip.
 fn text_at(s: &mut String, at: (f64, f64), anchor: &str, colour: &str, text: &str, all: &str) {
     let width = text.chars().count() as f64 * CHAR + 4.0;
     let left = if anchor == "end" { at.0 - width + 2.0 } else { at.0 - 2.0 };
