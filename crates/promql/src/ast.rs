@@ -1,91 +1,91 @@
-//! What a query says.
+//! The PromQL syntax tree.
 
 use crate::functions::Function;
 use crate::labels::Matcher;
 use crate::length::Length;
 use std::ops::Range;
 
-/// An expression, and where it stands in the query (bytes).
+/// An expression with its source position.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Node {
-    /// What it is.
+    /// The expression.
     pub expr: Expr,
-    /// Where it stands.
+    /// The byte range in the query.
     pub span: Range<usize>,
 }
 
-/// See [`Node`].
+/// The expression in a [`Node`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Expr {
-    /// A number.
+    /// A number literal.
     Number(f64),
-    /// A text.
+    /// A string literal.
     Text(String),
-    /// Series at a moment.
+    /// An instant vector selector.
     Vector(Selector),
-    /// Series over a time before a moment.
+    /// A range vector selector.
     Matrix {
-        /// Which.
+        /// The series selector.
         selector: Selector,
-        /// How long, ms.
+        /// The range, in ms.
         range: i64,
-        /// What that is computed from, if it is.
+        /// The duration expression that computes the range, if any.
         written: Option<Length>,
     },
-    /// An expression over a time before a moment, at a steady step.
+    /// A subquery: an expression evaluated over a range at a fixed step.
     Subquery {
-        /// What is evaluated.
+        /// The expression to evaluate.
         inner: Box<Node>,
-        /// How long, ms.
+        /// The range, in ms.
         range: i64,
-        /// Every so many ms; `None`: the default.
+        /// The step in ms, or `None` for the default.
         step: Option<i64>,
-        /// When.
+        /// The `@` and `offset` modifiers.
         time: When,
-        /// What its length and its step are computed from, if they are.
+        /// The duration expressions that compute the range and step, if any.
         written: (Option<Length>, Option<Length>),
     },
-    /// A function.
+    /// A function call.
     Call {
-        /// Which.
+        /// The function.
         function: &'static Function,
-        /// With what.
+        /// The arguments.
         args: Vec<Node>,
     },
-    /// Many series to few.
+    /// An aggregation.
     Aggregate {
-        /// How.
+        /// The aggregation operator.
         op: Aggregation,
-        /// `topk`'s count and the like.
+        /// The parameter, such as `k` for `topk`.
         param: Option<Box<Node>>,
-        /// Of what.
+        /// The expression to aggregate.
         inner: Box<Node>,
-        /// Which labels the groups have.
+        /// The `by` or `without` clause.
         grouping: Grouping,
     },
-    /// Two sides.
+    /// A binary operation.
     Binary {
-        /// What is done.
+        /// The operator.
         op: BinaryOp,
-        /// Left.
+        /// The left operand.
         left: Box<Node>,
-        /// Right.
+        /// The right operand.
         right: Box<Node>,
-        /// Whether a comparison gives 0 or 1 instead of filtering.
+        /// The `bool` modifier: a comparison returns 0 or 1 instead of filtering.
         returns_bool: bool,
-        /// Which series belong together.
+        /// The vector matching modifiers.
         matching: Matching,
     },
-    /// The negative.
+    /// Unary minus.
     Minus(Box<Node>),
-    /// The same, with a sign before it.
+    /// Unary plus.
     Plus(Box<Node>),
-    /// In parentheses.
+    /// A parenthesized expression.
     Paren(Box<Node>),
 }
 
 impl Node {
-    /// What it is made of, from left to right.
+    /// Returns the child nodes, from left to right.
     pub(crate) fn parts(&self) -> Vec<&Node> {
         match &self.expr {
             Expr::Number(_) | Expr::Text(_) | Expr::Vector(_) | Expr::Matrix { .. } => Vec::new(),
@@ -93,7 +93,7 @@ impl Node {
             | Expr::Minus(inner)
             | Expr::Plus(inner)
             | Expr::Paren(inner) => vec![inner],
-            // The second of these selects no series of its own.
+            // The second argument of `info` selects no series itself.
             Expr::Call { function, args } if function.name == "info" => {
                 args.iter().take(1).collect()
             }
@@ -105,7 +105,7 @@ impl Node {
         }
     }
 
-    /// Hands out the selectors in it, from left to right.
+    /// Calls `take` for each selector, from left to right.
     pub fn selectors(&self, take: &mut dyn FnMut(&Selector)) {
         if let Expr::Vector(selector) | Expr::Matrix { selector, .. } = &self.expr {
             take(selector);
@@ -114,38 +114,38 @@ impl Node {
     }
 }
 
-/// Which series.
+/// A series selector.
 #[derive(Clone, Debug, PartialEq, Default)]
 pub struct Selector {
-    /// All must pass, the name's among them.
+    /// The label matchers, including the metric name's. All must match.
     pub matchers: Vec<Matcher>,
-    /// When.
+    /// The `@` and `offset` modifiers.
     pub time: When,
-    /// What counts at the edges of its time.
+    /// The `anchored` or `smoothed` modifier.
     pub edges: Edges,
 }
 
 impl Selector {
-    /// Whether it has matchers and nothing else.
+    /// Returns whether the selector has no modifiers.
     pub fn is_plain(&self) -> bool {
         self.time == When::default() && self.edges == Edges::Plain
     }
 }
 
-/// What a selector gives where its range begins and ends, or at its moment.
+/// A selector's behaviour at its range boundaries or evaluation time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Edges {
-    /// The samples that there are.
+    /// Uses only the stored samples.
     #[default]
     Plain,
-    /// `anchored`: also the newest sample before the range, where that begins.
+    /// `anchored`: also uses the latest sample before the range, placed at the range's start.
     Anchored,
-    /// `smoothed`: values on the straight lines between the samples around the edges.
+    /// `smoothed`: interpolates linearly between the samples around each boundary.
     Smoothed,
 }
 
 impl Edges {
-    /// How it is written.
+    /// Returns the modifier's keyword.
     pub fn name(self) -> &'static str {
         match self {
             Edges::Plain => "",
@@ -155,18 +155,18 @@ impl Edges {
     }
 }
 
-/// The moment that a selector or a subquery looks at.
+/// The time modifiers of a selector or subquery.
 #[derive(Clone, Debug, PartialEq, Default)]
 pub struct When {
-    /// A fixed time instead of the step's.
+    /// The `@` time, which replaces the step's time.
     pub at: Option<At>,
-    /// So many ms before it.
+    /// The offset into the past, in ms.
     pub offset: i64,
-    /// What that is computed from, if it is.
+    /// The duration expression that computes the offset, if any.
     pub written: Option<Length>,
 }
 
-/// A fixed time.
+/// The argument of an `@` modifier.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum At {
     /// Unix time, ms.
@@ -177,7 +177,7 @@ pub enum At {
     End,
 }
 
-/// How series are aggregated.
+/// An aggregation operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)] // PromQL's own names
 pub enum Aggregation {
@@ -198,7 +198,7 @@ pub enum Aggregation {
 }
 
 impl Aggregation {
-    /// All, with how they are written.
+    /// All operators with their names.
     pub(crate) const ALL: [(&str, Aggregation); 14] = [
         ("sum", Aggregation::Sum),
         ("avg", Aggregation::Avg),
@@ -216,29 +216,29 @@ impl Aggregation {
         ("limit_ratio", Aggregation::LimitRatio),
     ];
 
-    /// By its name.
+    /// Looks up an operator by name.
     pub fn named(name: &str) -> Option<Aggregation> {
         Aggregation::ALL.iter().find(|(written, _)| *written == name).map(|(_, op)| *op)
     }
 
-    /// How it is written.
+    /// Returns the operator's name.
     pub fn name(self) -> &'static str {
         Aggregation::ALL.iter().find(|(_, op)| *op == self).map_or("", |(written, _)| written)
     }
 
-    /// Whether it takes a parameter before the series.
+    /// Returns whether the operator takes a parameter before the vector.
     pub fn has_param(self) -> bool {
         use Aggregation::*;
         matches!(self, Topk | Bottomk | Quantile | CountValues | Limitk | LimitRatio)
     }
 }
 
-/// The labels of groups.
+/// A `by` or `without` clause.
 #[derive(Clone, Debug, PartialEq, Default)]
 pub struct Grouping {
-    /// All but these, rather than only these.
+    /// True for `without`, false for `by`.
     pub without: bool,
-    /// The names.
+    /// The label names.
     pub labels: Vec<String>,
 }
 
@@ -270,7 +270,7 @@ pub enum BinaryOp {
 }
 
 impl BinaryOp {
-    /// All, with how they are written.
+    /// All operators with their symbols.
     pub(crate) const ALL: [(&str, BinaryOp); 21] = [
         ("+", BinaryOp::Add),
         ("-", BinaryOp::Sub),
@@ -295,17 +295,17 @@ impl BinaryOp {
         ("unless", BinaryOp::Unless),
     ];
 
-    /// By how it is written.
+    /// Looks up an operator by its symbol or keyword.
     pub fn named(text: &str) -> Option<BinaryOp> {
         BinaryOp::ALL.iter().find(|(written, _)| *written == text).map(|(_, op)| *op)
     }
 
-    /// How it is written.
+    /// Returns the operator's symbol or keyword.
     pub fn sign(self) -> &'static str {
         BinaryOp::ALL.iter().find(|(_, op)| *op == self).map_or("", |(written, _)| written)
     }
 
-    /// What binds tighter is greater.
+    /// Returns the precedence. Higher values bind tighter.
     pub fn precedence(self) -> u8 {
         use BinaryOp::*;
         match self {
@@ -318,48 +318,48 @@ impl BinaryOp {
         }
     }
 
-    /// Whether it compares.
+    /// Returns whether this is a comparison operator.
     pub fn compares(self) -> bool {
         self.precedence() == 3 && !self.trims()
     }
 
-    /// Whether series keep their names: what filters and trims gives what there was.
+    /// Returns whether results keep the metric name, as they do for filters and trims.
     pub fn keeps_names(self) -> bool {
         self.precedence() == 3
     }
 
-    /// Whether it takes observations out of histograms.
+    /// Returns whether the operator trims observations from histograms.
     pub fn trims(self) -> bool {
         matches!(self, BinaryOp::TrimUpper | BinaryOp::TrimLower)
     }
 
-    /// Whether it is one of sets.
+    /// Returns whether this is a set operator.
     pub fn of_sets(self) -> bool {
         self.precedence() <= 2
     }
 }
 
-/// Which series of the two sides belong together.
+/// The vector matching modifiers of a binary operation.
 #[derive(Clone, Debug, PartialEq, Default)]
 pub struct Matching {
-    /// Only these labels count, rather than all but these.
+    /// True for `on`, false for `ignoring`.
     pub on: bool,
-    /// The labels.
+    /// The labels of the `on` or `ignoring` clause.
     pub labels: Vec<String>,
-    /// Which side may have many.
+    /// The "many" side of the match.
     pub many: Many,
-    /// Labels that are taken over from the side that has one.
+    /// Labels copied from the "one" side.
     pub include: Vec<String>,
-    /// What counts where the left side has no series that belongs to one of the right.
+    /// The value to use when a right-hand series has no match on the left.
     pub fill_left: Option<f64>,
-    /// The other way round.
+    /// The value to use when a left-hand series has no match on the right.
     pub fill_right: Option<f64>,
 }
 
-/// See [`Matching::many`].
+/// The cardinality of a vector match. See [`Matching::many`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Many {
-    /// Neither.
+    /// One-to-one.
     #[default]
     Neither,
     /// `group_left`.
@@ -368,21 +368,21 @@ pub enum Many {
     Right,
 }
 
-/// What an expression gives.
+/// The type of an expression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A number at each step.
+    /// A scalar.
     Scalar,
-    /// A text.
+    /// A string.
     Text,
-    /// A value for each of some series at each step.
+    /// An instant vector.
     Vector,
-    /// Values over a time.
+    /// A range vector.
     Matrix,
 }
 
 impl Kind {
-    /// As people and clients know it.
+    /// Returns the type's name as Prometheus prints it.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Scalar => "scalar",
@@ -394,7 +394,7 @@ impl Kind {
 }
 
 impl Node {
-    /// What it gives.
+    /// Returns the expression's type.
     pub fn kind(&self) -> Kind {
         match &self.expr {
             Expr::Number(_) => Kind::Scalar,

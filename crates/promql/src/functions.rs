@@ -1,19 +1,19 @@
-//! The functions there are, and what they take.
+//! The table of function signatures.
 
 use crate::ast::Kind;
 
-/// A function.
+/// A function signature.
 #[derive(Debug, PartialEq)]
 pub struct Function {
-    /// Its name.
+    /// The function name.
     pub name: &'static str,
-    /// What it takes.
+    /// The parameter types.
     pub takes: &'static [Kind],
-    /// How many of those may be left out, at the end.
+    /// The number of optional trailing parameters.
     pub optional: usize,
-    /// Whether the last may come again and again.
+    /// Whether the last parameter may repeat.
     pub variadic: bool,
-    /// What it gives.
+    /// The return type.
     pub gives: Kind,
 }
 
@@ -26,7 +26,7 @@ const T: Kind = Kind::Text;
 const V: Kind = Kind::Vector;
 const M: Kind = Kind::Matrix;
 
-/// All of them, by name.
+/// All supported functions.
 pub const FUNCTIONS: [Function; 92] = [
     f("abs", &[V], V),
     f("absent", &[V], V),
@@ -115,7 +115,7 @@ pub const FUNCTIONS: [Function; 92] = [
     f("ts_of_min_over_time", &[M], V),
     f("vector", &[S], V),
     Function { optional: 1, ..f("year", &[V], V) },
-    // Of native histograms only: of other series they give nothing.
+    // These apply only to native histograms and ignore float series.
     f("histogram_avg", &[V], V),
     f("histogram_count", &[V], V),
     f("histogram_stddev", &[V], V),
@@ -123,7 +123,7 @@ pub const FUNCTIONS: [Function; 92] = [
     f("histogram_sum", &[V], V),
 ];
 
-/// The function of that name.
+/// Looks up a function by name.
 pub fn named(name: &str) -> Option<&'static Function> {
     FUNCTIONS.iter().find(|f| f.name == name)
 }

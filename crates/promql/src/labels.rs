@@ -1,20 +1,20 @@
-//! Names of series, and what selects them.
+//! Label sets and label matchers.
 
 use crate::wild::{self, Part};
 use regex::Regex;
 use std::fmt;
 use std::sync::Arc;
 
-/// The label that holds a series' name.
+/// The label that holds the metric name.
 pub const NAME: &str = "__name__";
 
-/// The labels of a series, in order of their names, none twice and none empty.
+/// A label set, sorted by name, without duplicate names or empty values.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Labels(Arc<[(Arc<str>, Arc<str>)]>);
 
 impl Labels {
-    /// From pairs in any order; of those with one name the last counts, and an empty
-    /// value is none.
+    /// Builds a label set from unordered pairs. The last duplicate wins, and empty values are
+    /// dropped.
     pub fn new<N: Into<Arc<str>>, V: Into<Arc<str>>>(
         pairs: impl IntoIterator<Item = (N, V)>,
     ) -> Labels {
@@ -30,14 +30,14 @@ impl Labels {
         Labels(all.into())
     }
 
-    /// From pairs that are in the order of their names already, none twice and none empty.
+    /// Builds a label set from pairs that are already sorted, unique and non-empty.
     pub fn sorted(pairs: impl IntoIterator<Item = (Arc<str>, Arc<str>)>) -> Labels {
         let labels = Labels(pairs.into_iter().collect());
         debug_assert!(labels.0.is_sorted_by(|a, b| a.0 < b.0));
         labels
     }
 
-    /// The value of a label; empty if there is none.
+    /// Returns a label's value, or an empty string if it is absent.
     pub fn get(&self, name: &str) -> &str {
         match self.0.binary_search_by(|(n, _)| (**n).cmp(name)) {
             Ok(at) => &self.0[at].1,
@@ -45,37 +45,37 @@ impl Labels {
         }
     }
 
-    /// Names and values.
+    /// Iterates over names and values.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(n, v)| (&**n, &**v))
     }
 
-    /// How many there are.
+    /// Returns the number of labels.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no labels.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Those of these names.
+    /// Returns only the labels with these names.
     pub fn only(&self, names: &[String]) -> Labels {
         self.filtered(|n| names.iter().any(|wanted| wanted == n))
     }
 
-    /// All but those of these names.
+    /// Returns all labels except those with these names.
     pub fn without(&self, names: &[String]) -> Labels {
         self.filtered(|n| !names.iter().any(|gone| gone == n))
     }
 
-    /// Without the series' name.
+    /// Returns the labels without the metric name.
     pub fn nameless(&self) -> Labels {
         if self.get(NAME).is_empty() { self.clone() } else { self.filtered(|n| n != NAME) }
     }
 
-    /// With this label set, or removed if the value is empty.
+    /// Returns a copy with this label set, or removed if the value is empty.
     pub fn with(&self, name: &str, value: &str) -> Labels {
         let mut all: Vec<_> = self.0.iter().filter(|(n, _)| &**n != name).cloned().collect();
         if !value.is_empty() {
@@ -112,18 +112,18 @@ impl fmt::Debug for Labels {
     }
 }
 
-/// Whether a label can have this name. Bytes that were no UTF-8 are U+FFFD since they were read.
+/// Returns whether `name` is a valid label name. Invalid UTF-8 was replaced by U+FFFD on input.
 pub(crate) fn is_name(name: &str) -> bool {
     !name.is_empty() && !name.contains(char::REPLACEMENT_CHARACTER)
 }
 
-/// A text in double quotes.
+/// Escapes a string and wraps it in double quotes.
 pub fn quoted(text: &str) -> String {
     let escaped = text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
     format!("\"{escaped}\"")
 }
 
-/// How a matcher compares.
+/// A matcher's comparison.
 #[derive(Clone, Debug)]
 enum Test {
     Equal,
@@ -132,16 +132,16 @@ enum Test {
     NotLike(Pattern),
 }
 
-/// What a pattern takes.
+/// A compiled regular expression, with fast paths.
 #[derive(Clone, Debug)]
 enum Pattern {
-    /// Everything.
+    /// Matches everything.
     All,
-    /// One of these texts, which ascend.
+    /// Matches one of these sorted literals.
     OneOf(Arc<[String]>),
-    /// What one of these takes.
+    /// Matches one of these wildcard patterns.
     Wild(Arc<[Vec<Part>]>),
-    /// Copies share what a search needs.
+    /// A general regex. Clones share its search caches.
     Like(Arc<Regex>),
 }
 
@@ -173,10 +173,10 @@ impl Pattern {
     }
 }
 
-/// A condition on one label.
+/// A label matcher.
 #[derive(Clone, Debug)]
 pub struct Matcher {
-    /// The label.
+    /// The label name.
     pub name: String,
     /// The value or pattern, as written.
     pub value: String,
@@ -184,8 +184,8 @@ pub struct Matcher {
 }
 
 impl Matcher {
-    /// `op` is `=`, `!=`, `=~` or `!~`. Patterns are anchored at both ends, and `.`
-    /// takes any character.
+    /// Creates a matcher. `op` is `=`, `!=`, `=~` or `!~`. Patterns are anchored at both ends, and
+    /// `.` matches any character.
     pub fn new(name: &str, op: &str, value: &str) -> Result<Matcher, String> {
         let pattern = || {
             Pattern::new(value)
@@ -201,7 +201,7 @@ impl Matcher {
         Ok(Matcher { name: name.into(), value: value.into(), test })
     }
 
-    /// Whether a value passes.
+    /// Returns whether a value matches.
     pub fn takes(&self, value: &str) -> bool {
         match &self.test {
             Test::Equal => self.value == value,
@@ -211,12 +211,12 @@ impl Matcher {
         }
     }
 
-    /// The one value that passes, if it asks for equality.
+    /// Returns the value of an equality matcher.
     pub fn equal_to(&self) -> Option<&str> {
         matches!(self.test, Test::Equal).then_some(&*self.value)
     }
 
-    /// The values that pass, if the matcher names them all.
+    /// Returns all matching values, if the matcher lists them as literals.
     pub fn listed(&self) -> Option<&[String]> {
         match &self.test {
             Test::Equal => Some(std::slice::from_ref(&self.value)),
@@ -225,12 +225,12 @@ impl Matcher {
         }
     }
 
-    /// Whether every value passes.
+    /// Returns whether every value matches.
     pub fn takes_all(&self) -> bool {
         matches!(self.test, Test::Like(Pattern::All))
     }
 
-    /// As it is written.
+    /// Returns the operator's symbol.
     pub fn op(&self) -> &'static str {
         match self.test {
             Test::Equal => "=",
@@ -253,7 +253,7 @@ impl fmt::Display for Matcher {
     }
 }
 
-/// Whether all matchers pass.
+/// Returns whether the labels satisfy all matchers.
 pub fn all_take(matchers: &[Matcher], labels: &Labels) -> bool {
     matchers.iter().all(|m| m.takes(labels.get(&m.name)))
 }

@@ -1,6 +1,6 @@
-//! Lengths of time that are computed: `[5m * 2]`, `offset (1h / 2)`, `[max_of(step(), 30s)]`.
-//! All is in seconds, plain numbers too. What depends on the query is known when that is
-//! evaluated; until then the expression's length is 0.
+//! Duration expressions, such as `[5m * 2]`, `offset (1h / 2)` and `[max_of(step(), 30s)]`. All
+//! arithmetic is in seconds, including plain numbers. A duration that depends on the query is 0
+//! until evaluation resolves it.
 
 use crate::Error;
 use crate::ast::{Expr, Node, When};
@@ -10,31 +10,31 @@ use crate::print::duration_text;
 use std::borrow::Cow;
 use std::fmt::{self, Display, Formatter};
 
-/// See the file's header.
+/// A duration expression.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Length {
-    /// A duration, ms.
+    /// A duration literal, in ms.
     Ms(i64),
-    /// A number.
+    /// A number of seconds.
     Seconds(f64),
-    /// `step()`: between two steps of the query; 0 if it has but one.
+    /// `step()`: the query's step, or 0 for an instant query.
     Step,
-    /// `range()`: from the first to the last.
+    /// `range()`: the time from the query's start to its end.
     Range,
-    /// The negative.
+    /// Unary minus.
     Minus(Box<Length>),
-    /// In parentheses.
+    /// A parenthesized expression.
     Paren(Box<Length>),
-    /// One of `+`, `-`, `*`, `/`, `%`, `^`.
+    /// A binary operation: `+`, `-`, `*`, `/`, `%` or `^`.
     Two(char, Box<Length>, Box<Length>),
-    /// `min_of(a, b)`; up to 3.12 it was `min`.
+    /// `min_of(a, b)`, called `min` up to Prometheus 3.12.
     Least(Box<Length>, Box<Length>),
-    /// `max_of(a, b)`; up to 3.12 it was `max`.
+    /// `max_of(a, b)`, called `max` up to Prometheus 3.12.
     Most(Box<Length>, Box<Length>),
 }
 
 impl Length {
-    /// Whether it is what it is, whatever the query.
+    /// Returns whether the value is independent of the query.
     pub(crate) fn is_constant(&self) -> bool {
         match self {
             Length::Ms(_) | Length::Seconds(_) => true,
@@ -46,7 +46,7 @@ impl Length {
         }
     }
 
-    /// In this query; what cannot be computed says why.
+    /// Evaluates the expression for this query, in seconds.
     pub(crate) fn seconds(&self, query: Query) -> Result<f64, &'static str> {
         let instant = query == Query::instant(query.start);
         Ok(match self {
@@ -75,7 +75,7 @@ impl Length {
         })
     }
 
-    /// In this query, ms, without what is below one; above 0 if it has to be.
+    /// Evaluates the expression to whole ms, truncating. With `positive`, the result must exceed 0.
     pub(crate) fn ms(&self, query: Query, positive: bool) -> Result<i64, &'static str> {
         let ms = (self.seconds(query)? * 1_000.0).trunc();
         if ms.is_nan() || ms.abs() > DURATION_MAX as f64 {
@@ -105,7 +105,7 @@ impl Display for Length {
     }
 }
 
-/// The greater one: an infinity even beside NaN, else NaN if either is.
+/// Returns the maximum. Positive infinity wins even over NaN; otherwise NaN propagates.
 pub(crate) fn greater(a: f64, b: f64) -> f64 {
     let infinite = a == f64::INFINITY || b == f64::INFINITY;
     match (infinite, a.is_nan() || b.is_nan()) {
@@ -115,12 +115,12 @@ pub(crate) fn greater(a: f64, b: f64) -> f64 {
     }
 }
 
-/// The smaller one; as [`greater`].
+/// Returns the minimum, with special values mirroring [`greater`].
 pub(crate) fn smaller(a: f64, b: f64) -> f64 {
     -greater(-a, -b)
 }
 
-/// The expression with all lengths as they are in this query.
+/// Returns the expression with all duration expressions resolved for this query.
 pub(crate) fn resolved(node: &Node, query: Query) -> Result<Cow<'_, Node>, Error> {
     if !node.has_lengths() {
         return Ok(Cow::Borrowed(node));
@@ -171,7 +171,7 @@ fn resolve(node: &mut Node, query: Query) -> Result<(), &'static str> {
 }
 
 impl Node {
-    /// Whether a length in it is computed.
+    /// Returns whether the node contains a duration expression.
     fn has_lengths(&self) -> bool {
         match &self.expr {
             Expr::Number(_) | Expr::Text(_) => false,

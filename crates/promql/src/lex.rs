@@ -1,4 +1,4 @@
-//! Text to tokens.
+//! The PromQL lexer.
 
 use crate::Error;
 use std::ops::Range;
@@ -6,21 +6,21 @@ use std::ops::Range;
 /// One token.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Token {
-    /// A name, a keyword, or a series' name (which may contain colons).
+    /// An identifier, keyword or metric name (which may contain colons).
     Name(String),
     /// A number.
     Number(f64),
-    /// A length of time, ms.
+    /// A duration, in ms.
     Duration(i64),
-    /// A text without its quotes and escapes.
+    /// A string literal, unquoted and unescaped.
     Text(String),
     /// An operator or a bracket.
     Sign(&'static str),
-    /// Behind the last one.
+    /// The end of input.
     End,
 }
 
-/// A token and where it stands (bytes).
+/// A token with its byte range.
 pub type Placed = (Token, Range<usize>);
 
 const SIGNS: [&str; 28] = [
@@ -28,7 +28,7 @@ const SIGNS: [&str; 28] = [
     "*", "/", "%", "^", ">", "<", "=", "@", ":", "!", ";",
 ];
 
-/// All tokens, with [`Token::End`] last.
+/// Tokenizes `text`. The last token is [`Token::End`].
 pub fn tokens(text: &str) -> Result<Vec<Placed>, Error> {
     let mut lexer = Lexer { text, at: 0, brackets: 0 };
     let mut all = Vec::new();
@@ -47,7 +47,7 @@ pub fn tokens(text: &str) -> Result<Vec<Placed>, Error> {
 struct Lexer<'a> {
     text: &'a str,
     at: usize,
-    /// Depth of `[`: a colon in there separates.
+    /// Depth of `[` nesting. Inside brackets, a colon is a separator.
     brackets: usize,
 }
 
@@ -93,7 +93,7 @@ impl Lexer<'_> {
         }
         let colons = self.brackets == 0;
         if c.is_alphabetic() || c == '_' || colons && c == ':' {
-            // Letters of any script, and dots within: 3.17 needs no quotes for them.
+            // Prometheus 3.17 allows Unicode letters and inner dots without quotes.
             let part = |c: char| {
                 c.is_alphabetic()
                     || c.is_ascii_digit()
@@ -120,7 +120,7 @@ impl Lexer<'_> {
         }
     }
 
-    /// Digits, without the underscores that may stand before each.
+    /// Reads digits, dropping the underscore that may precede each.
     fn digits(&mut self, digit: impl Fn(char) -> bool) -> String {
         let mut text = String::new();
         loop {
@@ -173,7 +173,7 @@ impl Lexer<'_> {
             self.take_while(|c| c.is_ascii_alphanumeric() || c == '_');
             return self.fail(from, format!("bad number {:?}", &self.text[from..self.at]));
         }
-        // As in Go, a whole number that begins with 0 is octal if it can be.
+        // As in Go, an integer with a leading 0 is octal if possible.
         let octal = text.len() > 1 && text.starts_with('0');
         if octal && let Ok(n) = i64::from_str_radix(&text, 8) {
             return Ok(Token::Number(n as f64));
@@ -203,7 +203,7 @@ impl Lexer<'_> {
         Ok(Token::Text(String::from_utf8_lossy(&bytes).into_owned()))
     }
 
-    /// Escapes as Go has them.
+    /// Reads a Go-style escape sequence.
     fn escape(&mut self, quote: char, out: &mut Vec<u8>) -> Result<(), Error> {
         let from = self.at - 1;
         let c = self.first();
@@ -246,10 +246,10 @@ impl Lexer<'_> {
     }
 }
 
-/// The longest length of time, ms: 292 years, what nanoseconds in 64 bits hold.
+/// The maximum duration in ms: 292 years, the range of 64-bit nanoseconds.
 pub const DURATION_MAX: i64 = i64::MAX / 1_000_000;
 
-/// Units of time, ms.
+/// Duration units and their lengths in ms.
 pub const UNITS: [(&str, i64); 7] = [
     ("y", 365 * 86_400_000),
     ("w", 7 * 86_400_000),
@@ -260,7 +260,7 @@ pub const UNITS: [(&str, i64); 7] = [
     ("ms", 1),
 ];
 
-/// `1h30m` and the like, ms: units in descending order, each at most once.
+/// Parses a duration such as `1h30m` into ms. Units must be in descending order and not repeat.
 pub fn duration(text: &str) -> Option<i64> {
     let (mut rest, mut total, mut last) = (text, 0i64, None);
     while !rest.is_empty() {

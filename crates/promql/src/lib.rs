@@ -1,19 +1,18 @@
-//! PromQL: parser and evaluator.
+//! PromQL parser and evaluator.
 //!
-//! **What it is**: the query language of Prometheus 3.x over series of numbers and of
-//! native histograms ([`Histogram`]). A query is parsed to a [`Node`], and evaluated for all steps of a range at once: each
-//! sub-expression is computed once, as columns with one value a step.
+//! **What it is**: the query language of Prometheus 3.x, over floats and native histograms
+//! ([`Histogram`]). A query is parsed into a [`Node`] and evaluated for all steps of a range at
+//! once: each sub-expression is computed once, as columns with one value per step.
 //!
-//! **Why a crate**: it is pure. Series come from a [`Source`]; the clock is an argument.
+//! **Why a crate**: it is pure. Series come from a [`Source`], and time is an argument.
 //!
 //! **Invariants**
-//! - A query never takes more samples than [`Limits`] says, and its recursion is bounded
-//!   by the parser.
-//! - [`ABSENT`] never leaves the evaluator, and no arithmetic is done on it.
+//! - A query never uses more samples than [`Limits`] allows, and the parser bounds its recursion.
+//! - [`ABSENT`] never leaves the evaluator and is never used in arithmetic.
 //!
 //! **Must not know**: HTTP, storage, scraping.
 //!
-//! Source of the language: the Prometheus documentation, "Querying Prometheus".
+//! Language reference: "Querying Prometheus" in the Prometheus documentation.
 
 pub mod ast;
 mod eval;
@@ -44,27 +43,27 @@ pub use print::duration_text;
 use std::fmt;
 use std::ops::Range;
 
-/// Why a query has no answer.
+/// An error from parsing or evaluating a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
-    /// What sort of error.
+    /// The error category.
     pub kind: ErrorKind,
-    /// Where in the query, if that is known.
+    /// The byte range in the query, if known.
     pub span: Option<Range<usize>>,
-    /// Why.
+    /// The error message.
     pub why: String,
 }
 
-/// See [`Error`].
+/// The category of an [`Error`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// It is no query.
+    /// The query is invalid.
     Parse,
-    /// The series do not allow it.
+    /// Evaluation failed on the selected data.
     Execution,
-    /// It took too long.
+    /// The query timed out or was cancelled.
     Timeout,
-    /// A source failed.
+    /// The data source failed.
     Source,
 }
 
@@ -78,7 +77,7 @@ impl Error {
     }
 }
 
-/// Where a byte of a query is: line and column, both from 1, as clients count.
+/// Formats a byte offset as `line:column`, both 1-based.
 pub fn place(query: &str, at: usize) -> String {
     let before = query.get(..at).unwrap_or(query);
     let line = before.matches('\n').count() + 1;
@@ -87,7 +86,7 @@ pub fn place(query: &str, at: usize) -> String {
 }
 
 impl Error {
-    /// As text, with the place in this query if it is known.
+    /// Formats the error. A parse error includes its position in `query`, if known.
     pub fn told(&self, query: &str) -> String {
         match (&self.span, self.kind) {
             (Some(span), ErrorKind::Parse) => {
@@ -101,7 +100,7 @@ impl Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.span, self.kind) {
-            // Clients count characters from 1.
+            // Clients expect 1-based positions.
             (Some(span), ErrorKind::Parse) => {
                 write!(f, "1:{}: parse error: {}", span.start + 1, self.why)
             }

@@ -1,4 +1,4 @@
-//! Tokens to an expression (recursive descent; operators by precedence climbing).
+//! The PromQL parser: recursive descent, with precedence climbing for operators.
 
 mod length;
 mod special;
@@ -12,19 +12,19 @@ use crate::labels::{Matcher, NAME, is_name};
 use crate::lex::{Placed, Token, tokens};
 use std::ops::Range;
 
-/// How deep expressions may nest: each level is a frame of the stack.
+/// Maximum nesting depth. Each level uses a stack frame.
 const DEPTH_MAX: usize = 100;
-/// Words that no series' name may be.
+/// Keywords that cannot be metric names.
 const RESERVED: [&str; 6] = ["atan2", "bool", "group_left", "group_right", "ignoring", "on"];
-/// How high an expression may be: a chain of operators has a level for each, and all other
-/// levels count twice.
+/// Maximum height of the syntax tree. Each binary operator counts as one level, and other nodes as
+/// two.
 const HEIGHT_MAX: usize = 400;
-/// Quantiles of one call of `histogram_quantiles`.
+/// Maximum number of quantiles per `histogram_quantiles` call.
 const QUANTILES_MAX: usize = 10;
-/// Bytes of a query.
+/// Maximum query length.
 const QUERY_BYTES_MAX: usize = 1 << 20;
 
-/// Reads a query.
+/// Parses a query.
 pub fn parse(text: &str) -> Result<Node, Error> {
     if text.len() > QUERY_BYTES_MAX {
         let why = format!("the query is longer than {QUERY_BYTES_MAX} bytes");
@@ -41,7 +41,7 @@ pub fn parse(text: &str) -> Result<Node, Error> {
     }
 }
 
-/// Whether a series' name can stand without quotes.
+/// Returns whether a metric name can be written without quotes.
 pub(crate) fn is_bare_name(name: &str) -> bool {
     let lower = name.to_ascii_lowercase();
     let word = RESERVED.contains(&&*lower) || ["inf", "nan"].contains(&&*lower);
@@ -50,7 +50,7 @@ pub(crate) fn is_bare_name(name: &str) -> bool {
     first && !word && name.chars().all(part)
 }
 
-/// Reads a selector alone, as `match[]` has it.
+/// Parses a plain series selector, as used in `match[]`.
 pub fn parse_selector(text: &str) -> Result<Vec<Matcher>, Error> {
     match parse(text)? {
         Node { expr: Expr::Vector(s), .. } if s.is_plain() => Ok(s.matchers),
@@ -73,7 +73,7 @@ struct Parser {
     tokens: Vec<Placed>,
     at: usize,
     depth: usize,
-    /// How high the expression is that was read last: see [`HEIGHT_MAX`].
+    /// Height of the last parsed expression. See [`HEIGHT_MAX`].
     height: usize,
 }
 
@@ -88,7 +88,7 @@ impl Parser {
         self.tokens[self.at].1.clone()
     }
 
-    /// The end of what was taken.
+    /// Returns the end offset of the last consumed token.
     fn end(&self) -> usize {
         self.at.checked_sub(1).map_or(0, |i| self.tokens[i].1.end)
     }
@@ -120,7 +120,7 @@ impl Parser {
         self.fail(format!("unexpected {} in {place}, expected {sign:?}", show(self.peek())))
     }
 
-    /// Whether the next token is this keyword; it is taken then.
+    /// Consumes the next token if it is this keyword, and returns whether it was.
     fn takes_word(&mut self, word: &str) -> bool {
         let found = matches!(self.peek(), Token::Name(n) if n.eq_ignore_ascii_case(word));
         if found {
@@ -129,7 +129,7 @@ impl Parser {
         found
     }
 
-    /// One level more above what was read last, by what it takes of the stack.
+    /// Adds a level above the last parsed expression, weighted by its stack use.
     fn grow(&mut self, by: usize) -> Result<(), Error> {
         self.height += by;
         if self.height > HEIGHT_MAX {
@@ -156,7 +156,7 @@ impl Parser {
             let sign = self.span();
             self.next();
             let (returns_bool, matching) = self.modifiers(op)?;
-            // The power is the only one that goes from the right.
+            // Only `^` is right-associative.
             let next = op.precedence() + u8::from(op != BinaryOp::Pow);
             let below = self.height;
             let right = self.expr(next)?;
@@ -232,7 +232,7 @@ impl Parser {
             let primary = self.primary()?;
             return self.postfix(primary);
         }
-        // It binds like a product, weaker than a power.
+        // A unary sign binds like `*`, less tightly than `^`.
         let inner = self.expr(BinaryOp::Mul.precedence() + 1)?;
         self.grow(2)?;
         let span = from..inner.span.end;
@@ -260,7 +260,7 @@ impl Parser {
                 self.next();
                 Expr::Number(n)
             }
-            // As a number it is seconds.
+            // A duration used as a number is in seconds.
             Token::Duration(ms) => {
                 self.next();
                 Expr::Number(ms as f64 / 1_000.0)
@@ -379,7 +379,7 @@ impl Parser {
         Ok(Selector { matchers, ..Selector::default() })
     }
 
-    /// What stands in braces, and a name before them.
+    /// Parses the matchers in braces, adding one for a preceding metric name.
     fn matchers(&mut self, name: Option<String>) -> Result<Vec<Matcher>, Error> {
         let from = self.span();
         let mut matchers = Vec::new();
@@ -412,7 +412,7 @@ impl Parser {
         };
         let op = match self.peek() {
             Token::Sign(s @ ("=" | "!=" | "=~" | "!~")) => *s,
-            // A quoted text alone is the series' name.
+            // A lone quoted string is the metric name.
             Token::Sign("," | "}") if quoted && !*named => {
                 *named = true;
                 let name = Matcher::new(NAME, "=", &label);
@@ -444,7 +444,7 @@ impl Parser {
         Ok(())
     }
 
-    /// Ranges, subqueries, `offset`, `@`, `anchored` and `smoothed`.
+    /// Parses ranges, subqueries, `offset`, `@`, `anchored` and `smoothed`.
     fn postfix(&mut self, mut node: Node) -> Parsed {
         loop {
             if self.takes("[") {

@@ -1,23 +1,22 @@
-//! Patterns in the syntax of RE2, which Prometheus's users write, for a library whose syntax
-//! differs in places.
+//! Translates RE2 syntax, which Prometheus uses, to the syntax of the `regex` crate.
 //!
-//! What differs: `\d`, `\w`, `\s` and `\b` know ASCII only; a brace that begins no repetition
-//! is itself; within brackets there are no further brackets and no operations on sets; `\Q…\E`
-//! quotes. More than RE2's syntax is taken (`(?x)`, repetitions above 1,000).
+//! In RE2, `\d`, `\w`, `\s` and `\b` are ASCII-only; a brace that starts no repetition is literal;
+//! character classes have no nesting or set operations; and `\Q…\E` quotes text. Some extensions to
+//! RE2 are accepted (`(?x)`, repetition counts above 1,000).
 
 use regex::Regex;
 use std::iter::Peekable;
 use std::str::Chars;
 
-/// Compiled size of a pattern, at most.
+/// Maximum compiled size of a pattern.
 const BYTES_MAX: usize = 1 << 20;
 
-/// A pattern that takes whole texts only, and whose `.` takes any character.
+/// Compiles a fully anchored pattern in which `.` matches any character.
 pub fn anchored(pattern: &str) -> Result<Regex, String> {
     compiled(&format!("^(?s:{})$", translated(pattern)))
 }
 
-/// A pattern as it is.
+/// Compiles a pattern without anchoring it.
 pub fn unanchored(pattern: &str) -> Result<Regex, String> {
     compiled(&translated(pattern))
 }
@@ -26,7 +25,7 @@ fn compiled(pattern: &str) -> Result<Regex, String> {
     let built = regex::RegexBuilder::new(pattern).size_limit(BYTES_MAX).build();
     built.map_err(|e| match e {
         regex::Error::CompiledTooBig(_) => "it would take too much memory".into(),
-        // Before the last line stands the pattern, as it was translated.
+        // Keep only the last line, since the earlier ones show the translated pattern.
         e => {
             let told = e.to_string();
             let last = told.lines().last().unwrap_or_default();
@@ -35,7 +34,7 @@ fn compiled(pattern: &str) -> Result<Regex, String> {
     })
 }
 
-/// The pattern in the library's syntax. What is wrong stays wrong.
+/// Translates a pattern to `regex` syntax. An invalid pattern stays invalid.
 fn translated(pattern: &str) -> String {
     let (mut out, mut rest) = (String::with_capacity(pattern.len()), pattern.chars().peekable());
     while let Some(c) = rest.next() {
@@ -49,16 +48,16 @@ fn translated(pattern: &str) -> String {
     out
 }
 
-/// Whether what follows a brace makes it a repetition: `3}`, `3,}` or `3,5}`.
+/// Returns whether the text after a brace makes it a repetition: `3}`, `3,}` or `3,5}`.
 fn repeats(rest: Peekable<Chars<'_>>) -> bool {
     let inner: String = rest.take_while(|c| c.is_ascii_digit() || matches!(c, ',' | '}')).collect();
-    // The brace at the end is taken too, and whatever else fits behind it.
+    // `inner` includes the closing brace and possibly more.
     let Some((inner, _)) = inner.split_once('}') else { return false };
     let (least, most) = inner.split_once(',').unwrap_or((inner, ""));
     !least.is_empty() && !most.contains(',')
 }
 
-/// What a letter behind a backslash takes, without brackets.
+/// Returns the characters of the class `\d`, `\w` or `\s`, without brackets.
 fn kind(letter: char) -> Option<&'static str> {
     match letter.to_ascii_lowercase() {
         'd' => Some("0-9"),
@@ -78,7 +77,7 @@ fn escape(out: &mut String, rest: &mut Peekable<Chars<'_>>) {
             out.push_str(&translated(after));
         }
         ('b', _) => out.push_str("(?-u:\\b)"),
-        // Elsewhere these are the ends of words.
+        // The `regex` crate would read these as word boundaries.
         ('<' | '>', _) => out.push(c),
         (_, Some(kind)) => {
             let not = if c.is_ascii_uppercase() { "^" } else { "" };
@@ -88,11 +87,11 @@ fn escape(out: &mut String, rest: &mut Peekable<Chars<'_>>) {
     }
 }
 
-/// What is in brackets, up to the end of it.
+/// Translates a character class up to its closing bracket.
 fn class(out: &mut String, rest: &mut Peekable<Chars<'_>>) {
     out.push('[');
     out.extend(rest.next_if_eq(&'^'));
-    // A bracket that closes nothing is itself.
+    // A leading `]` is literal.
     if rest.next_if_eq(&']').is_some() {
         out.push_str("\\]");
     }
@@ -102,7 +101,7 @@ fn class(out: &mut String, rest: &mut Peekable<Chars<'_>>) {
             ']' => return out.push(']'),
             '[' if rest.peek() == Some(&':') => {
                 out.push('[');
-                // Up to `:]`, or to the end of what is wrong then.
+                // Copy up to `:]`, or to the end if the pattern is invalid.
                 while let Some(inner) = rest.next() {
                     out.push(inner);
                     if inner == ':' && rest.next_if_eq(&']').is_some() {

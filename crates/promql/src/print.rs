@@ -1,4 +1,4 @@
-//! Expressions as text.
+//! Formats expressions as PromQL.
 
 use crate::ast::{At, Edges, Expr, Grouping, Many, Matching, Node, Selector, When};
 use crate::labels::{NAME, quoted};
@@ -7,7 +7,7 @@ use crate::lex::UNITS;
 use crate::parse::is_bare_name;
 use std::fmt::{self, Display, Formatter};
 
-/// Reads back as the same expression.
+/// The output parses back to the same expression.
 impl Display for Node {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match &self.expr {
@@ -51,7 +51,7 @@ impl Display for Node {
     }
 }
 
-/// The matchers alone.
+/// Formats only the matchers, without modifiers.
 impl Display for Selector {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let names = self.matchers.iter().filter(|m| m.name == NAME).count();
@@ -143,7 +143,7 @@ fn label(name: &str) -> String {
     if plain { name.to_owned() } else { quoted(name) }
 }
 
-/// A length as it is written, or as it is.
+/// Formats the duration expression if there is one, otherwise `ms`.
 fn length(ms: i64, written: &Option<Length>) -> String {
     written.as_ref().map_or_else(|| duration_text(ms), Length::to_string)
 }
@@ -154,11 +154,11 @@ fn in_braces(matchers: &[crate::Matcher]) -> String {
     format!("{{{}}}", all.join(", "))
 }
 
-/// A duration in ms, as [`crate::duration`] reads it.
+/// Formats a duration in ms in the syntax that [`crate::duration`] parses.
 pub fn duration_text(mut ms: i64) -> String {
     let mut text = String::new();
     for (unit, length) in UNITS {
-        // Years and weeks only if nothing is left: 15 days are not two weeks and one.
+        // Use years and weeks only if they divide evenly: `15d`, not `2w1d`.
         let coarse = matches!(unit, "y" | "w");
         if ms >= length && (!coarse || ms % length == 0) {
             text += &format!("{}{unit}", ms / length);

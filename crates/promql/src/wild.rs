@@ -1,18 +1,19 @@
-//! Patterns of texts, `.`, `.*` and `.+`, and alternatives of these. Most that dashboards ask for
-//! are such, and to compile one as a regular expression takes longer than many a query.
+//! A fast path for patterns made of literals, `.`, `.*`, `.+` and alternatives. Most dashboard
+//! patterns have this form, and compiling a regex takes longer than many queries.
 
 /// A part of an alternative.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum Part {
-    /// This text.
+    /// A literal.
     Text(String),
     /// Any character.
     One,
-    /// Any characters, or none.
+    /// Zero or more characters.
     Any,
 }
 
-/// The alternatives of a pattern, perhaps within parentheses; `None`: it has more than that.
+/// Parses a pattern, optionally in parentheses, into alternatives. Returns `None` if it uses other
+/// syntax.
 pub(crate) fn alternatives(pattern: &str) -> Option<Vec<Vec<Part>>> {
     let inner = pattern.strip_prefix('(').and_then(|rest| rest.strip_suffix(')'));
     let (mut all, mut parts) = (Vec::new(), Vec::new());
@@ -47,7 +48,7 @@ fn put(parts: &mut Vec<Part>, c: char) {
     }
 }
 
-/// The text that an alternative takes, if it is one.
+/// Returns the alternative's text if it is a plain literal.
 pub(crate) fn text_of(parts: &[Part]) -> Option<&str> {
     match parts {
         [] => Some(""),
@@ -56,10 +57,10 @@ pub(crate) fn text_of(parts: &[Part]) -> Option<&str> {
     }
 }
 
-/// Whether an alternative takes a whole value.
+/// Returns whether an alternative matches the whole value.
 pub(crate) fn takes(parts: &[Part], value: &str) -> bool {
     let (mut next, mut rest) = (0, value);
-    // Behind the last `Any`: what follows it is tried at one character after the other.
+    // Backtracking point after the last `Any`, advanced one character at a time.
     let mut again: Option<(usize, &str)> = None;
     loop {
         let behind = match parts.get(next) {

@@ -1,4 +1,4 @@
-//! Many series to few.
+//! Aggregation operators.
 
 use super::over_time::{Sum, mean, quantile, variance};
 use super::{ABSENT, Column, Content, Eval, Query, Value, is_stale};
@@ -14,7 +14,7 @@ pub(super) struct Group {
     pub(super) members: Vec<Column>,
 }
 
-/// Which aggregation, and of what.
+/// An aggregation's operator, grouping and input expression.
 #[derive(Clone, Copy)]
 pub(super) struct By<'a> {
     pub(super) op: Aggregation,
@@ -45,8 +45,8 @@ fn groups(columns: Vec<Column>, grouping: &Grouping) -> Vec<Group> {
 }
 
 impl Eval<'_> {
-    /// How many series have which value, under that value in a label. The label is set
-    /// before the series are grouped.
+    /// Evaluates `count_values`: counts the series with each value. The value's label is set before
+    /// grouping.
     fn count_values(
         &self,
         columns: Vec<Column>,
@@ -71,7 +71,7 @@ impl Eval<'_> {
                 let at = match places.get(&labels) {
                     Some(at) => *at,
                     None => {
-                        // There may be as many as there are values.
+                        // Each distinct value may create a series.
                         self.take(steps)?;
                         self.take_text(text.len())?;
                         places.insert(labels.clone(), all.len());
@@ -149,7 +149,7 @@ impl Eval<'_> {
 }
 
 pub(super) fn number_of(op: Aggregation, there: Vec<f64>, param: Option<f64>) -> f64 {
-    // A NaN gives way to any number.
+    // Any number replaces NaN.
     let best = |better: fn(f64, f64) -> bool| {
         let take = |best: f64, v: &f64| if better(*v, best) || best.is_nan() { *v } else { best };
         there.iter().fold(there[0], take)
@@ -181,7 +181,7 @@ fn check_counts(op: Aggregation, numbers: &[f64]) -> Result<(), Error> {
     Ok(())
 }
 
-/// Of each group, at each step, the members that the operator keeps.
+/// Returns the group members that the operator keeps at each step.
 fn chosen(op: Aggregation, numbers: &[f64], group: Group) -> Vec<Column> {
     let mut kept: Vec<Column> = group
         .members
@@ -214,7 +214,7 @@ fn chosen(op: Aggregation, numbers: &[f64], group: Group) -> Vec<Column> {
             rank[i] = rank[i].min(place);
         }
     }
-    // An instant answer comes in the order of the values.
+    // An instant result is ordered by value.
     let mut order: Vec<usize> = (0..kept.len()).collect();
     order.sort_by_key(|i| rank[*i]);
     let mut kept: Vec<Option<Column>> = kept.into_iter().map(Some).collect();
@@ -222,7 +222,7 @@ fn chosen(op: Aggregation, numbers: &[f64], group: Group) -> Vec<Column> {
     ordered.filter(|c| !c.is_empty()).collect()
 }
 
-/// Compares `a` with `b`; whichever is NaN comes last. `own` is the left one's value.
+/// Compares `a` with `b`, ordering NaN last. `own` is the value of the sort's left element.
 fn nan_last(a: f64, b: f64, own: f64) -> Ordering {
     match (a.is_nan(), b.is_nan()) {
         (false, false) => a.total_cmp(&b),
@@ -232,7 +232,7 @@ fn nan_last(a: f64, b: f64, own: f64) -> Ordering {
     }
 }
 
-/// A number as its shortest text.
+/// Formats a number in its shortest form.
 pub(crate) fn number_text(v: f64) -> String {
     if v.is_nan() {
         "NaN".into()

@@ -1,4 +1,4 @@
-//! Two sides.
+//! Binary operators.
 
 use super::{ABSENT, Column, Content, Eval, Value, is_stale, operate};
 use crate::ast::{BinaryOp, Many, Matching, Node};
@@ -7,7 +7,7 @@ use crate::{Error, quoted};
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 
-/// Which operator, and how.
+/// A binary operator with its modifiers.
 #[derive(Clone, Copy)]
 pub(super) struct By<'a> {
     pub(super) op: BinaryOp,
@@ -53,7 +53,7 @@ impl Eval<'_> {
         })
     }
 
-    /// A vector and a scalar, which may be the left side.
+    /// Applies an operator to a vector and a scalar. `swapped` means the scalar is on the left.
     fn beside(
         &self,
         by: By<'_>,
@@ -116,7 +116,8 @@ impl Eval<'_> {
         let mut ones = fill(fill_one, &many, &one);
         many.append(&mut fill(fill_many, &one, &many));
         one.append(&mut ones);
-        // Where one side has nothing, nothing is wrong with the other, unless something is filled in.
+        // If one side is empty, duplicates on the other are not an error, unless a fill modifier is
+        // set.
         let fills = fill_many.or(fill_one).is_some();
         let Some(first) = one.first().filter(|_| fills || !many.is_empty()) else {
             return Ok(Vec::new());
@@ -174,19 +175,19 @@ impl Eval<'_> {
     }
 }
 
-/// All labels, the name as one of them.
+/// Formats all labels in braces, including the metric name.
 fn braced(labels: &Labels) -> String {
     let all: Vec<String> = labels.iter().map(|(n, v)| format!("{n}={}", quoted(v))).collect();
     format!("{{{}}}", all.join(", "))
 }
 
-/// What a result is worth: with `bool` a comparison gives 0 or 1.
+/// Applies the `bool` modifier, which turns a comparison into 0 or 1.
 pub(super) fn outcome(result: Option<f64>, returns_bool: bool) -> Option<f64> {
     if returns_bool { Some(f64::from(u8::from(result.is_some()))) } else { result }
 }
 
-/// The values of two series that belong together. `seen`: where the left side has had
-/// one in this group already, if it may have only one.
+/// Applies the operator to two matching series. In a one-to-one match, `seen` marks the steps at
+/// which this group already had a left-hand value.
 fn pair(
     by: By<'_>,
     many: &Column,
@@ -200,7 +201,7 @@ fn pair(
             values.push(ABSENT);
             continue;
         }
-        // Also if a comparison filters it out: whether a query fails is no matter of values.
+        // Fail even if a comparison would filter the sample out: errors must not depend on values.
         if let Some(seen) = &mut seen
             && std::mem::replace(&mut seen[step], true)
         {
@@ -220,7 +221,7 @@ fn twice() -> Error {
 }
 
 impl Eval<'_> {
-    /// As [`pair`], of series with histograms.
+    /// Like [`pair`], for series with histograms.
     fn pair_mixed(
         &self,
         by: By<'_>,
@@ -267,8 +268,8 @@ fn by_signature(columns: &[Column], matching: &Matching) -> BTreeMap<Labels, Vec
     all
 }
 
-/// Series for one side where the other has some that belong to none of it: with the labels
-/// that are matched, and this value.
+/// Creates filler series for `for_side` wherever a series in `of` has no match. Each has the
+/// matching labels and `value`.
 fn fillers(of: &[Column], for_side: &[Column], matching: &Matching, value: f64) -> Vec<Column> {
     let there = by_signature(for_side, matching);
     let mut all = Vec::new();
@@ -312,7 +313,7 @@ fn result_labels(
     labels
 }
 
-/// At which steps any of these series has a value.
+/// Returns, for each step, whether any of these series has a value.
 fn presence<'a>(columns: impl Iterator<Item = &'a Column>, steps: usize) -> Vec<bool> {
     let mut all = vec![false; steps];
     for column in columns {
@@ -322,7 +323,7 @@ fn presence<'a>(columns: impl Iterator<Item = &'a Column>, steps: usize) -> Vec<
 }
 
 impl Eval<'_> {
-    /// `and`, `or` and `unless`: by step, a series is there or not.
+    /// Evaluates `and`, `or` and `unless` step by step.
     fn sets(
         &self,
         op: BinaryOp,

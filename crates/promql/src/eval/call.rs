@@ -1,4 +1,4 @@
-//! Functions.
+//! Function call evaluation.
 
 use super::over_time::{
     extrapolated, instantaneous, integral, plain, quantile, regression, smoothed,
@@ -70,7 +70,7 @@ impl Eval<'_> {
                 self.histogram_quantile(&args[1], columns, &q)?
             }
             "histogram_quantiles" => self.histogram_quantiles(args, query)?,
-            // Nothing here knows when a counter began.
+            // Counter start timestamps are not tracked.
             "start_timestamp" => self.vector(&args[0], query).map(|_| Vec::new())?,
             "histogram_fraction" => {
                 let (lower, upper) = (self.scalar(&args[0], query)?, self.scalar(&args[1], query)?);
@@ -93,8 +93,7 @@ impl Eval<'_> {
         }))
     }
 
-    /// Of the whole query, s: where it begins and ends, and how far apart that is and its steps
-    /// are.
+    /// Returns the top-level query's start, end, step or range, in seconds.
     fn of_query(&self, name: &str) -> f64 {
         let query = self.outer;
         let length = |of: Length| of.seconds(query).unwrap_or(0.0);
@@ -106,7 +105,7 @@ impl Eval<'_> {
         }
     }
 
-    /// Of a selector, the samples' own times; of anything else, the step's.
+    /// Evaluates `timestamp`: the sample time for a plain selector, otherwise the step time.
     fn timestamp(&self, node: &Node, query: Query) -> Result<Vec<Column>, Error> {
         let mut inner = node;
         while let Expr::Paren(next) = &inner.expr {
@@ -128,7 +127,7 @@ impl Eval<'_> {
         }
     }
 
-    /// Of a range the series are ordered by their labels, whatever a query asks for.
+    /// Warns about sorting in a range query, whose results are always ordered by labels.
     pub(super) fn check_order(&self, node: &Node, name: &str, query: Query) {
         if name.starts_with("sort") && query.start != query.end {
             let text = "sort is ineffective for range queries since results are always ordered by \
@@ -168,7 +167,7 @@ impl Eval<'_> {
         })
     }
 
-    /// The columns that have an upper bound; of others it is warned.
+    /// Keeps the columns with a valid `le` label and warns about the others.
     pub(super) fn buckets(&self, node: &Node, mut columns: Vec<Column>) -> Vec<Column> {
         columns.retain(|column| {
             if column.has_histograms() && column.values.iter().all(|v| is_stale(*v)) {
@@ -189,7 +188,7 @@ impl Eval<'_> {
         columns
     }
 
-    /// Warns if a way to integrate is none.
+    /// Warns about an invalid `integral` strategy.
     fn check_strategy(&self, node: Option<&Node>, ways: &[f64]) {
         let bad = ways.iter().find(|way| !matches!(**way, 0.0 | 1.0 | 2.0));
         if let (Some(node), Some(bad)) = (node, bad) {
@@ -199,7 +198,7 @@ impl Eval<'_> {
         }
     }
 
-    /// A rate of what does not look like a counter is told, if there is one; then the names go.
+    /// Annotates rates of metrics that do not look like counters, then drops the metric names.
     pub(super) fn check_counters(&self, node: &Node, rates: &mut [Column]) {
         const ENDS: [&str; 4] = ["_total", "_sum", "_count", "_bucket"];
         for column in rates {
@@ -292,7 +291,7 @@ fn texts(eval: &Eval<'_>, nodes: &[Node], query: Query) -> Result<Vec<String>, E
     nodes.iter().map(text).collect()
 }
 
-/// The value of the only series at each step, or NaN.
+/// Returns the value of the only series at each step, or NaN.
 fn alone(columns: &[Column], steps: usize) -> Vec<f64> {
     let at = |step: usize| {
         let mut there = columns.iter().map(|c| c.values[step]).filter(|v| !is_stale(*v));
@@ -304,7 +303,7 @@ fn alone(columns: &[Column], steps: usize) -> Vec<f64> {
     (0..steps).map(at).collect()
 }
 
-/// 1 where there is nothing, under the labels that the selector asks to be equal.
+/// Returns 1 at steps without any value, labelled from the selector's equality matchers.
 fn absent(node: &Node, found: &[Column], steps: usize) -> Vec<Column> {
     let none = |step: usize| !found.iter().any(|c| c.has(step));
     let values: Vec<f64> = (0..steps).map(|i| if none(i) { 1.0 } else { ABSENT }).collect();
@@ -318,7 +317,7 @@ fn labels_asked_for(node: &Node) -> Labels {
         Expr::Vector(s) | Expr::Matrix { selector: s, .. } => &s.matchers,
         _ => return Labels::default(),
     };
-    // Only the first equality of a label counts; what comes after it takes it away.
+    // Only a label's first equality matcher counts, and any later matcher removes the label.
     let mut asked: BTreeMap<&str, &str> = BTreeMap::new();
     for matcher in matchers.iter().filter(|m| m.name != NAME) {
         match matcher.equal_to() {
@@ -334,7 +333,7 @@ fn equal_before(matchers: &[Matcher], matcher: &Matcher) -> bool {
     before.filter(|m| m.name == matcher.name).any(|m| m.equal_to().is_some())
 }
 
-/// By the value at the only step of an instant query; NaN last.
+/// Sorts by the value at an instant query's only step, with NaN last.
 fn sorted(mut columns: Vec<Column>, down: bool) -> Vec<Column> {
     let value = |c: &Column| c.values.first().copied().unwrap_or(ABSENT);
     columns.sort_by(|a, b| {
@@ -348,7 +347,7 @@ fn sorted(mut columns: Vec<Column>, down: bool) -> Vec<Column> {
     columns
 }
 
-/// Functions of one number.
+/// Looks up a unary math function.
 fn of_number(name: &str) -> Option<fn(f64) -> f64> {
     Some(match name {
         "abs" => f64::abs,

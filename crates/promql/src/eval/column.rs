@@ -1,21 +1,21 @@
-//! One value a step. Histograms are beside the numbers, so that where there are none,
-//! nothing looks for them.
+//! Columns with one value per step. Histograms are stored apart from floats, so float-only series
+//! pay nothing for them.
 
 use super::{ABSENT, Query, Sample, Series, is_stale};
 use crate::labels::Labels;
 use crate::native::{Histogram, HistogramSample, ResetHint};
 use std::sync::Arc;
 
-/// One value a step, for one series.
+/// One series' values, one per step.
 #[derive(Clone, Debug)]
 pub struct Column {
     pub(crate) labels: Labels,
     pub(crate) values: Vec<f64>,
-    /// Empty, or as long as the values; where there is one, there is no number.
+    /// Either empty or as long as `values`. A step with a histogram has no float.
     histograms: Vec<Option<Arc<Histogram>>>,
 }
 
-/// What a column has at a step.
+/// A column's content at one step.
 #[derive(Clone, Debug)]
 pub(crate) enum Content {
     Nothing,
@@ -36,12 +36,12 @@ impl From<Histogram> for Content {
 }
 
 impl Column {
-    /// Of numbers alone.
+    /// Creates a column of floats.
     pub(crate) fn new(labels: Labels, values: Vec<f64>) -> Column {
         Column { labels, values, histograms: Vec::new() }
     }
 
-    /// Of both.
+    /// Creates a column of floats and histograms.
     pub(crate) fn mixed(labels: Labels, contents: impl IntoIterator<Item = Content>) -> Column {
         let contents = contents.into_iter();
         let mut column = Column::new(labels, Vec::with_capacity(contents.size_hint().0));
@@ -69,7 +69,7 @@ impl Column {
         self.histograms.get(step)?.as_ref()
     }
 
-    /// Whether it has either at this step.
+    /// Returns whether there is a float or histogram at this step.
     pub(crate) fn has(&self, step: usize) -> bool {
         !is_stale(self.values[step]) || self.histogram(step).is_some()
     }
@@ -89,7 +89,7 @@ impl Column {
         self.values.iter().all(|v| is_stale(*v)) && self.histograms.iter().all(Option::is_none)
     }
 
-    /// Forgets what it has at a step.
+    /// Removes the value at a step.
     pub(crate) fn clear(&mut self, step: usize) {
         self.values[step] = ABSENT;
         if let Some(histogram) = self.histograms.get_mut(step) {
@@ -97,13 +97,13 @@ impl Column {
         }
     }
 
-    /// Without its histograms.
+    /// Drops the histograms.
     pub(crate) fn numbers(mut self) -> Column {
         self.histograms = Vec::new();
         self
     }
 
-    /// Takes what another has at a step.
+    /// Copies another column's value at a step.
     pub(crate) fn take_from(&mut self, other: &Column, step: usize) {
         self.values[step] = other.values[step];
         if let Some(histogram) = other.histogram(step) {
@@ -112,7 +112,7 @@ impl Column {
         }
     }
 
-    /// Takes all that another has; says whether there was nothing in its way.
+    /// Merges another column into this one. Returns false if both have a value at the same step.
     pub(crate) fn join(&mut self, other: Column) -> bool {
         for step in 0..self.values.len() {
             if other.has(step) {
@@ -125,15 +125,15 @@ impl Column {
         true
     }
 
-    /// Makes others of its histograms.
+    /// Maps each histogram in place.
     pub(crate) fn each_histogram(&mut self, of: impl Fn(Histogram) -> Histogram) {
         for histogram in self.histograms.iter_mut().flatten() {
             *histogram = Arc::new(of(Histogram::clone(histogram)));
         }
     }
 
-    /// What histograms say of resets is about the samples before them, of which a subquery has
-    /// only some, or one many times.
+    /// Clears counter reset hints. A hint refers to the preceding sample, but a subquery may skip
+    /// or repeat samples.
     pub(crate) fn forget_resets(&mut self) {
         for histogram in self.histograms.iter_mut().flatten() {
             if matches!(histogram.hint, ResetHint::Reset | ResetHint::NoReset) {
@@ -142,7 +142,7 @@ impl Column {
         }
     }
 
-    /// As an answer has it.
+    /// Converts the column to a result series.
     pub(crate) fn series(self, query: Query) -> Series {
         let values = self.values.into_iter().enumerate().filter(|(_, v)| !is_stale(*v));
         let samples = values.map(|(i, value)| Sample { at: query.at(i), value }).collect();

@@ -1,5 +1,5 @@
-//! `anchored` and `smoothed`: ranges that know what was at their edges, so that nothing has to be
-//! extrapolated; and selectors that give the value on the line between two samples.
+//! The `anchored` and `smoothed` modifiers. A modified range has values at its boundaries, so it
+//! needs no extrapolation. A smoothed instant selector interpolates between samples.
 
 use super::native::Mix;
 use super::over_time::plain;
@@ -9,11 +9,11 @@ use crate::Error;
 use crate::ast::{Edges, Expr, Node, Selector};
 use crate::native::{Histogram, HistogramSample, ResetHint, Unlike};
 
-/// What can be done with ranges of each kind.
+/// The functions that accept each modifier.
 const OF_ANCHORED: [&str; 5] = ["changes", "delta", "increase", "rate", "resets"];
 const OF_SMOOTHED: [&str; 3] = ["delta", "increase", "rate"];
 
-/// The selector of a range that knows its edges.
+/// Returns the selector if `node` is an anchored or smoothed range.
 pub(super) fn edged(node: &Node) -> Option<&Selector> {
     match &node.expr {
         Expr::Paren(inner) => edged(inner),
@@ -22,7 +22,7 @@ pub(super) fn edged(node: &Node) -> Option<&Selector> {
     }
 }
 
-/// Whether a function can do something with this range.
+/// Checks that the function supports the range's modifier.
 pub(super) fn check(function: &str, node: &Node) -> Result<(), Error> {
     let Some(selector) = edged(node) else { return Ok(()) };
     let takes = match selector.edges {
@@ -39,7 +39,7 @@ pub(super) fn check(function: &str, node: &Node) -> Result<(), Error> {
     )))
 }
 
-/// A range, and how far around it samples count.
+/// A range, with the distance outside it in which samples count.
 #[derive(Clone, Copy)]
 struct Span {
     start: i64,
@@ -48,17 +48,17 @@ struct Span {
     smoothed: bool,
 }
 
-/// The samples that a range looks at, by their places: those within, and one to each side.
+/// Indices of the samples within a range and of one on each side.
 struct Found {
     before: Option<usize>,
     first: usize,
-    /// Behind the last one within.
+    /// One past the last sample within the range.
     end: usize,
     after: Option<usize>,
 }
 
 impl Found {
-    /// `None`: there is nothing to say of the range.
+    /// Returns `None` if there are too few samples for a result.
     fn of<T>(samples: &[T], span: Span, at: impl Fn(&T) -> i64) -> Option<Found> {
         let first = samples.partition_point(|s| at(s) <= span.start);
         let end = first + samples[first..].partition_point(|s| at(s) <= span.end);
@@ -69,14 +69,13 @@ impl Found {
         enough.then_some(Found { before, first, end, after })
     }
 
-    /// All that count.
+    /// Returns all relevant samples.
     fn all<'a, T>(&self, samples: &'a [T]) -> &'a [T] {
         &samples[self.before.unwrap_or(self.first)..self.after.map_or(self.end, |i| i + 1)]
     }
 }
 
-/// The value on the way from one sample to the next. A counter that was reset between them began
-/// anew at zero.
+/// Interpolates between two samples. After a counter reset, starts from zero.
 fn between(a: Sample, b: Sample, at: i64, counter: bool) -> f64 {
     if at <= a.at || b.at == a.at {
         return a.value;
@@ -86,7 +85,7 @@ fn between(a: Sample, b: Sample, at: i64, counter: bool) -> f64 {
     from + (b.value - from) * part
 }
 
-/// The samples of a range, with one where it begins and one where it ends.
+/// Collects a range's samples, with one added at each boundary.
 fn points(samples: &[Sample], span: Span, counter: bool, out: &mut Vec<Sample>) {
     out.clear();
     let Some(found) = Found::of(samples, span, |s| s.at) else { return };
@@ -115,7 +114,7 @@ fn number_of(name: &str, points: &[Sample], range: i64) -> Option<f64> {
     }
 }
 
-/// As [`between`]; says also whether there was a reset.
+/// Like [`between`], for histograms. Also returns whether there was a reset.
 fn between_histograms(
     a: &HistogramSample,
     b: &HistogramSample,
@@ -139,14 +138,14 @@ fn between_histograms(
     Ok((sum, false))
 }
 
-/// As [`points`].
+/// Like [`points`], for histograms.
 fn histogram_points(
     samples: &[HistogramSample],
     span: Span,
     counter: bool,
 ) -> Result<Vec<HistogramSample>, Unlike> {
     let Some(found) = Found::of(samples, span, |h| h.at) else { return Ok(Vec::new()) };
-    // What is known of a sample's reset is about the one before it, which may not count here.
+    // A reset hint refers to the preceding sample, which may be excluded here.
     let hinted = |at: i64, mut value: Histogram, reset: bool| {
         if value.hint != ResetHint::Gauge {
             value.hint = if reset { ResetHint::Reset } else { ResetHint::NoReset };
@@ -175,7 +174,7 @@ fn histogram_points(
 }
 
 impl Eval<'_> {
-    /// The samples of such a range, and of the time around it.
+    /// Fetches the samples in and around an anchored or smoothed range.
     fn edged_windows(&self, node: &Node, query: Query) -> Result<Windows, Error> {
         let mut inner = node;
         while let Expr::Paren(next) = &inner.expr {
@@ -197,7 +196,7 @@ impl Eval<'_> {
         Span { start: end - range, end, around: self.limits.lookback, smoothed }
     }
 
-    /// A range function of ranges that know their edges.
+    /// Evaluates a range function over an anchored or smoothed range.
     pub(super) fn of_edged(
         &self,
         name: &str,
@@ -211,7 +210,7 @@ impl Eval<'_> {
         let (counter, mut buffer) = (name != "delta", Vec::new());
         let pairs = matches!(name, "changes" | "resets");
         let mut number = |samples: &[Sample], end: i64| {
-            // By the last window, which is about as long as the next.
+            // Estimate this window's size from the previous one.
             if self.gives_up_before(buffer.len()) {
                 return None;
             }
@@ -277,7 +276,7 @@ impl Eval<'_> {
         }
     }
 
-    /// Such a range by itself: its samples, and one at each edge.
+    /// Evaluates a top-level anchored or smoothed range: its samples plus one at each boundary.
     pub(super) fn edged_matrix(
         &self,
         node: &Node,
@@ -296,7 +295,7 @@ impl Eval<'_> {
         Ok(series.into_iter().map(one).filter(|s| !s.is_empty()).collect())
     }
 
-    /// The values on the lines between samples.
+    /// Evaluates a smoothed instant selector by linear interpolation.
     pub(super) fn smoothed(
         &self,
         node: &Node,
@@ -341,15 +340,15 @@ impl Eval<'_> {
     }
 }
 
-/// The samples to both sides of a moment. After the last one its value stays; before the first
-/// there is none.
+/// Returns the samples on both sides of `moment`. After the last sample its value persists; before
+/// the first there is none.
 fn line<T>(samples: &[T], moment: i64, at: impl Fn(&T) -> i64) -> Option<(&T, &T)> {
     let next = samples.partition_point(|s| at(s) <= moment);
     let before = samples.get(next.checked_sub(1)?)?;
     Some((before, samples.get(next).filter(|_| at(before) < moment).unwrap_or(before)))
 }
 
-/// What counts for a range, of both kinds.
+/// Returns the float and histogram samples relevant to a range.
 fn around(series: &Series, span: Span, step: usize) -> Window<'_> {
     let mut numbers: &[Sample] = &[];
     let mut histograms: &[HistogramSample] = &[];
@@ -362,8 +361,8 @@ fn around(series: &Series, span: Span, step: usize) -> Window<'_> {
     Window { step, end: span.end, range: span.end - span.start, numbers, histograms }
 }
 
-/// What is compared one by one: the samples within a range, of both kinds, and the newest before
-/// it, of whichever kind that is.
+/// Returns the window for `changes` and `resets`: the samples in the range plus the latest one
+/// before it, whether float or histogram.
 fn since(series: &Series, span: Span, step: usize) -> Window<'_> {
     let (number, mut numbers) = with_one_before(&series.samples, span, |s| s.at);
     let (histogram, mut histograms) = with_one_before(&series.histograms, span, |h| h.at);
@@ -380,7 +379,8 @@ fn since(series: &Series, span: Span, step: usize) -> Window<'_> {
     Window { step, end: span.end, range: span.end - span.start, numbers, histograms }
 }
 
-/// The samples within a range and the newest before it, with the time of that.
+/// Returns the time of the latest sample before the range, and the range's samples preceded by that
+/// one.
 fn with_one_before<T>(samples: &[T], span: Span, at: impl Fn(&T) -> i64) -> (Option<i64>, &[T]) {
     let first = samples.partition_point(|s| at(s) <= span.start);
     let end = samples.partition_point(|s| at(s) <= span.end);

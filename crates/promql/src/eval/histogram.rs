@@ -1,28 +1,29 @@
-//! `histogram_quantile` and `histogram_fraction` over series with an upper bound in the label `le`.
+//! `histogram_quantile` and `histogram_fraction` for classic histograms, whose `le` label holds the
+//! upper bound.
 
 use super::{ABSENT, Column, is_stale};
 use crate::labels::{Labels, NAME};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Relative difference of neighbouring buckets that is taken for an error of rounding.
+/// Relative difference between adjacent buckets that is treated as a rounding error.
 const SMALL_DELTA: f64 = 1e-12;
 
-/// For each histogram (series that are alike but for `le`) the quantile at each step; and
-/// the names of those whose counts fell by more than rounding.
+/// Returns the quantile at each step for each histogram (series that differ only in `le`). Also
+/// returns the metric names whose counts decreased by more than rounding error.
 pub(super) fn quantiles(q: &[f64], columns: Vec<Column>) -> (Vec<Column>, BTreeSet<String>) {
     let mut fixed = BTreeSet::new();
     let found = each(q.len(), columns, &mut fixed, |step, buckets| quantile(q[step], buckets));
     (found, fixed)
 }
 
-/// For each histogram which part of its observations lies between two values.
+/// Returns the fraction of each histogram's observations between two values.
 pub(super) fn fractions(lower: &[f64], upper: &[f64], columns: Vec<Column>) -> Vec<Column> {
     let fixed = &mut BTreeSet::new();
     each(lower.len(), columns, fixed, |step, buckets| fraction(lower[step], upper[step], buckets))
 }
 
-/// Computes a value of each histogram's buckets at each step: (upper bound, cumulative
-/// count) pairs in order of the bounds.
+/// Calls `of` for each histogram and step, with (upper bound, cumulative count) pairs sorted by
+/// bound.
 fn each(
     steps: usize,
     columns: Vec<Column>,
@@ -57,7 +58,7 @@ fn each(
     order.into_iter().map(one).filter(|c| !c.is_empty()).collect()
 }
 
-/// In order of the bounds, none twice, with counts that never fall.
+/// Sorts buckets by bound, merges duplicates and makes the counts monotonic.
 fn cumulative(mut buckets: Vec<(f64, f64)>, fell: &mut bool) -> Vec<(f64, f64)> {
     buckets.sort_by(|a, b| a.0.total_cmp(&b.0));
     buckets.dedup_by(|next, kept| {
@@ -78,7 +79,7 @@ pub(super) fn bound(text: &str) -> Result<f64, std::num::ParseFloatError> {
     }
 }
 
-/// The number of observations, if there are some and a last bucket for all the rest.
+/// Returns the observation count, if it is non-zero and there is a `+Inf` bucket.
 fn total(buckets: &[(f64, f64)]) -> Option<f64> {
     let &(last, total) = buckets.last()?;
     (last == f64::INFINITY && total != 0.0).then_some(total)
@@ -95,7 +96,7 @@ fn fraction(lower: f64, upper: f64, buckets: Vec<(f64, f64)>) -> f64 {
     (rank(upper, &buckets, total) - rank(lower, &buckets, total)) / total
 }
 
-/// How many observations are at most `value`, by interpolation.
+/// Estimates the number of observations up to `value` by interpolation.
 fn rank(value: f64, buckets: &[(f64, f64)], total: f64) -> f64 {
     let mut below = (if buckets[0].0 > 0.0 { 0.0 } else { f64::NEG_INFINITY }, 0.0);
     if value <= below.0 {
@@ -137,8 +138,8 @@ fn quantile(q: f64, buckets: Vec<(f64, f64)>) -> f64 {
     lower + (upper - lower) * ((rank - below) / (count - below))
 }
 
-/// Scrapes that saw the buckets at different moments, and rounding, make counts that
-/// fall; a cumulative count cannot. Says whether one fell by more than rounding.
+/// Makes cumulative counts monotonic, which non-atomic scrapes and rounding can break. Returns
+/// whether a count decreased by more than rounding error.
 fn monotone(buckets: &mut [(f64, f64)]) -> bool {
     let mut before = match buckets.first() {
         Some(first) => first.1,

@@ -1,4 +1,4 @@
-//! `info`: series get the labels of what is known of their job and instance.
+//! The `info` function, which adds labels from the info metrics of a series' job and instance.
 
 use super::{ABSENT, Column, Eval, Query};
 use crate::Error;
@@ -6,20 +6,20 @@ use crate::ast::{At, Expr, Kind, Node, Selector, When};
 use crate::labels::{Labels, Matcher, NAME, all_take};
 use std::collections::BTreeMap;
 
-/// The labels that series and what is known of them have in common.
+/// The labels that join a series with its info metrics.
 const IDENTIFYING: [&str; 2] = ["instance", "job"];
-/// The series that are looked at if no name is asked for.
+/// The default info metric.
 const USUAL: &str = "target_info";
-/// Those that are looked at if it is only said which are not meant.
+/// The name pattern used when all name matchers are negative.
 const ANY: &str = ".+_info";
 
-/// What is known, by the labels in common, and then by its name: the times of its samples.
+/// Info series by identifying labels and metric name. Their values are sample timestamps.
 type Known = BTreeMap<Labels, BTreeMap<String, Vec<Column>>>;
 
-/// What of it is wanted.
+/// The matchers from the second argument of `info`.
 struct Wanted {
     names: Vec<Matcher>,
-    /// Which labels, and of which series; none: all.
+    /// Selects the data labels and info series. Empty means all.
     data: Vec<Matcher>,
 }
 
@@ -47,14 +47,14 @@ fn identity(labels: &Labels) -> Labels {
 }
 
 impl Eval<'_> {
-    /// `info(v, {…})`.
+    /// Evaluates `info(v, {…})`.
     pub(super) fn info(&self, args: &[Node], query: Query) -> Result<Vec<Column>, Error> {
         let wanted = Wanted::of(args.get(1))?;
         let columns = self.vector(&args[0], query)?;
         let known = self.known(&wanted, &columns, self.common_time(&args[0]), query)?;
         let mut done = Vec::with_capacity(columns.len());
         for column in columns {
-            // What is known is not looked up for itself.
+            // Info series themselves are not enriched.
             if wanted.is_info(&column.labels) {
                 done.push(column);
                 continue;
@@ -67,8 +67,8 @@ impl Eval<'_> {
         self.merged(done)
     }
 
-    /// When the data of an expression come from, if all of them come from one time: what is known
-    /// is looked up then. Else it is looked up when the query is evaluated.
+    /// Returns the time modifiers for looking up info series: those that all selectors in `node`
+    /// share, or none if they differ.
     fn common_time(&self, node: &Node) -> When {
         let mut all = Vec::new();
         self.times(node, When::default(), &mut all);
@@ -76,8 +76,8 @@ impl Eval<'_> {
         if all.iter().all(|time| time.as_ref() == Some(&first)) { first } else { When::default() }
     }
 
-    /// When each part that gives series looks, from within what is `around` it; `None`: it has no
-    /// selector.
+    /// Collects each selector's effective time modifiers, given the enclosing ones in `around`.
+    /// Adds `None` for a vector without a selector.
     fn times(&self, node: &Node, around: When, all: &mut Vec<Option<When>>) {
         if !matches!(node.kind(), Kind::Vector | Kind::Matrix) {
             return;
@@ -97,7 +97,8 @@ impl Eval<'_> {
         }
     }
 
-    /// The time of something within a subquery: offsets add up to the first fixed time.
+    /// Combines time modifiers with those of an enclosing subquery. Offsets accumulate up to the
+    /// first `@`.
     fn shifted(&self, time: &When, around: &When) -> When {
         let offset = time.offset.saturating_add(around.offset);
         match (time.at, around.at) {
@@ -110,7 +111,7 @@ impl Eval<'_> {
         }
     }
 
-    /// What there is about these series.
+    /// Fetches the info series for these columns.
     fn known(
         &self,
         wanted: &Wanted,
@@ -144,7 +145,7 @@ impl Eval<'_> {
     }
 }
 
-/// A series with what is known about it, which may be other at each step.
+/// Adds info labels to a series. They may vary by step, so the result may be several series.
 fn enriched(
     column: &Column,
     about: Option<&BTreeMap<String, Vec<Column>>>,
@@ -159,7 +160,7 @@ fn enriched(
                 labels = with_data(labels, &column.labels, &info.labels, wanted)?;
             }
         }
-        // Whoever asks for a label that is not empty wants no series of which nothing is known.
+        // A matcher that requires a non-empty label drops series without info.
         if !found && wanted.data.iter().any(|m| !m.takes("")) {
             continue;
         }
@@ -171,8 +172,8 @@ fn enriched(
     Ok(all.into_values().collect())
 }
 
-/// Of several that have one name the one whose sample is the newest: the others are what it
-/// was before.
+/// Among info series with the same name, returns the one with the newest sample. The others are its
+/// earlier versions.
 fn newest(infos: &[Column], step: usize) -> Result<Option<&Column>, Error> {
     let mut newest: Option<&Column> = None;
     for info in infos.iter().filter(|info| info.has(step)) {
@@ -189,7 +190,7 @@ fn newest(infos: &[Column], step: usize) -> Result<Option<&Column>, Error> {
     Ok(newest)
 }
 
-/// Labels with those of what is known that are wanted. A series' own stay.
+/// Adds the requested data labels from `info`. The series' own labels take precedence.
 fn with_data(
     mut labels: Labels,
     own: &Labels,

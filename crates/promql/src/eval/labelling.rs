@@ -1,4 +1,4 @@
-//! Functions of labels, and of dates.
+//! Label and date functions.
 
 use super::{Column, Eval, number_text};
 use crate::Error;
@@ -13,7 +13,7 @@ pub(super) fn check_name(name: &str, which: &str, function: &str) -> Result<(), 
     Ok(())
 }
 
-/// A number as `le` and `quantile` have it: whole ones with a point too.
+/// Formats a number for an `le` or `quantile` label, where integers also have a decimal point.
 pub(super) fn open_metrics_number(v: f64) -> String {
     let text = match v.abs() {
         _ if !v.is_finite() => return number_text(v),
@@ -30,12 +30,13 @@ pub(super) fn open_metrics_number(v: f64) -> String {
 }
 
 impl Eval<'_> {
-    /// Counts a text against the limit before it is made: each may be made of others.
+    /// Counts a string against the limit before building it, since nested calls can multiply its
+    /// size.
     pub(super) fn take_text(&self, bytes: usize) -> Result<(), Error> {
         self.take(bytes / size_of::<f64>())
     }
 
-    /// `label_replace(v, dst, replacement, src, regex)`.
+    /// Evaluates `label_replace(v, dst, replacement, src, regex)`.
     pub(super) fn label_replace(
         &self,
         mut columns: Vec<Column>,
@@ -52,7 +53,7 @@ impl Eval<'_> {
         let groups = replacement.matches('$').count();
         for column in &mut columns {
             let source = column.labels.get(from);
-            // No group has more than all.
+            // No capture group is longer than the source.
             self.take_text(source.len().saturating_mul(groups).saturating_add(replacement.len()))?;
             if let Some(found) = anchored.captures(source) {
                 let mut value = String::new();
@@ -63,7 +64,7 @@ impl Eval<'_> {
         Ok(columns)
     }
 
-    /// `label_join(v, dst, separator, src…)`.
+    /// Evaluates `label_join(v, dst, separator, src…)`.
     pub(super) fn label_join(
         &self,
         mut columns: Vec<Column>,
@@ -85,7 +86,7 @@ impl Eval<'_> {
     }
 }
 
-/// By the values of labels, digits as numbers.
+/// Sorts by label values in natural order.
 pub(super) fn sorted_by(mut columns: Vec<Column>, names: &[String], down: bool) -> Vec<Column> {
     columns.sort_by(|a, b| {
         let of_one = |name: &String| natural(a.labels.get(name), b.labels.get(name));
@@ -96,7 +97,7 @@ pub(super) fn sorted_by(mut columns: Vec<Column>, names: &[String], down: bool) 
     columns
 }
 
-/// `a2` before `a10`: digits, and what is between them, are compared part by part.
+/// Compares in natural order, so that `a2` precedes `a10`.
 fn natural(mut a: &str, mut b: &str) -> Ordering {
     let number = |s: &str| s.starts_with(|c: char| c.is_ascii_digit());
     let part = |s: &str| s.find(|c: char| c.is_ascii_digit() != number(s)).unwrap_or(s.len());
@@ -115,7 +116,7 @@ fn natural(mut a: &str, mut b: &str) -> Ordering {
     }
 }
 
-/// Part of a date: Unix time in seconds, in UTC.
+/// Returns a UTC date component of a Unix time in seconds.
 pub(super) fn of_date(part: &str, time: f64) -> f64 {
     if !time.is_finite() {
         return f64::NAN;
@@ -138,15 +139,15 @@ pub(super) fn of_date(part: &str, time: f64) -> f64 {
     }) as f64
 }
 
-/// Days from the epoch to the first of a month, in the Gregorian calendar: years of 400
-/// and months from March on have steady lengths (Richards, "Mapping Time", chapter 25).
+/// Returns the days from the epoch to the first of a Gregorian month. Relies on the regular lengths
+/// of 400-year cycles and of months counted from March (Richards, "Mapping Time", chapter 25).
 fn days_before(year: i64, month: i64) -> i64 {
     let (y, m) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
     365 * y + y.div_euclid(4) - y.div_euclid(100) + y.div_euclid(400) + (153 * m + 2) / 5 - 719_468
 }
 
-/// Year, month and day of a day since the epoch: the year is guessed by its mean length,
-/// which is never off by more than one.
+/// Converts days since the epoch to year, month and day. The year is estimated from the mean year
+/// length, which is off by at most one.
 fn civil(days: i64) -> (i64, i64, i64) {
     let mut year = 1970 + (days * 400).div_euclid(146_097);
     while days_before(year + 1, 1) <= days {

@@ -1,4 +1,4 @@
-//! Expressions to values.
+//! The query evaluator.
 
 mod aggregate;
 mod binary;
@@ -26,81 +26,78 @@ pub(crate) use aggregate::number_text;
 pub use column::Column;
 pub(crate) use column::Content;
 
-/// The value that ends a series: a NaN of these very bits.
+/// The staleness marker that ends a series: a NaN with exactly these bits.
 pub const STALE: f64 = f64::from_bits(0x7ff0_0000_0000_0002);
-/// In a column: no value at this step.
+/// Marks a step without a value in a column.
 pub const ABSENT: f64 = STALE;
 
-/// Whether a value says that the series ended (no other NaN does).
+/// Returns whether a value is the staleness marker rather than a number or another NaN.
 pub fn is_stale(value: f64) -> bool {
     value.to_bits() == STALE.to_bits()
 }
 
-/// No time that a query looks at is beyond this, ms (or below its negative): room for
-/// ranges and steps.
+/// Maximum magnitude of a query time, in ms. Leaves headroom for ranges and steps.
 const TIME_MAX: i64 = i64::MAX / 4;
 
-/// A value and when: Unix time, ms.
+/// A float sample.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Sample {
-    /// When.
+    /// Unix time, in ms.
     pub at: i64,
-    /// What.
+    /// The value.
     pub value: f64,
 }
 
-/// A series' samples, in order of time.
+/// A series with its samples in time order.
 #[derive(Clone, Debug)]
 pub struct Series {
     /// Its labels.
     pub labels: Labels,
-    /// Its samples, those that end it among them.
+    /// Its float samples, including staleness markers.
     pub samples: Vec<Sample>,
-    /// Those of its samples that are histograms; nearly always there are none. No two samples
-    /// of either kind have the same time.
+    /// Its histogram samples, usually none. Timestamps are unique across both kinds.
     pub histograms: Vec<HistogramSample>,
 }
 
 impl Series {
-    /// One of numbers alone.
+    /// Creates a series with only float samples.
     pub fn new(labels: Labels, samples: Vec<Sample>) -> Series {
         Series { labels, samples, histograms: Vec::new() }
     }
 
-    /// Whether it has no sample.
+    /// Returns whether the series has no samples.
     pub fn is_empty(&self) -> bool {
         self.samples.is_empty() && self.histograms.is_empty()
     }
 
-    /// What its samples take of a limit: a histogram counts as the numbers that are in it.
+    /// Returns the series' cost against the sample limit. A histogram counts by its size.
     pub fn weight(&self) -> usize {
         self.samples.len() + self.histograms.iter().map(|h| h.value.weight()).sum::<usize>()
     }
 }
 
-/// Samples of windows that are looked at between two questions whether to give up: well
-/// below a millisecond.
+/// Number of window samples processed between cancellation checks. Takes well under a millisecond.
 const ASK_EVERY: usize = 1 << 17;
 
-/// Where series come from.
+/// A source of series data.
 pub trait Source {
-    /// The series that all matchers take, with their samples in `from..=to`.
+    /// Returns the series that satisfy all matchers, with their samples in `from..=to`.
     fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String>;
 
-    /// Whether to give up (time is over, the client is gone).
+    /// Returns whether to cancel the query, because it timed out or the client is gone.
     fn gives_up(&self) -> bool {
         false
     }
 }
 
-/// What a query may take.
+/// Limits and defaults for a query.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Samples in memory at once, of sources and of results.
+    /// Maximum number of samples in memory at once, counting inputs and results.
     pub samples: usize,
-    /// How far back a selector looks for a value, ms.
+    /// The lookback delta of instant selectors, in ms.
     pub lookback: i64,
-    /// Step of a subquery that names none, ms.
+    /// The default subquery step, in ms.
     pub subquery_step: i64,
 }
 
@@ -110,24 +107,24 @@ impl Default for Limits {
     }
 }
 
-/// When a query is evaluated: at `start`, `start + step`, …, `end`; ms.
+/// The evaluation times of a query: `start`, `start + step`, …, `end`, in ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Query {
-    /// First step.
+    /// The time of the first step.
     pub start: i64,
-    /// No step is later.
+    /// The inclusive upper bound on step times.
     pub end: i64,
-    /// Between two.
+    /// The interval between steps.
     pub step: i64,
 }
 
 impl Query {
-    /// One step.
+    /// Creates an instant query.
     pub fn instant(at: i64) -> Query {
         Query { start: at, end: at, step: 1 }
     }
 
-    /// How many steps.
+    /// Returns the number of steps.
     pub fn steps(&self) -> usize {
         if self.end < self.start {
             0
@@ -136,37 +133,37 @@ impl Query {
         }
     }
 
-    /// The time of a step.
+    /// Returns the time of a step.
     pub fn at(&self, step: usize) -> i64 {
         self.start + step as i64 * self.step
     }
 }
 
-/// What a query gives.
+/// A query result.
 #[derive(Clone, Debug)]
 pub enum Answer {
     /// A number at each step.
     Scalar(Vec<f64>),
-    /// A text.
+    /// A string.
     Text(String),
-    /// Series with their values; in the order of `sort`, if it was asked for.
+    /// Series with their values at the steps, in `sort` order if requested.
     Vector(Vec<Series>),
-    /// Series over a time (a range selector by itself).
+    /// A range vector, from a top-level range selector.
     Matrix(Vec<Series>),
 }
 
-/// What an expression gives while a query is evaluated.
+/// An intermediate value during evaluation.
 #[derive(Clone, Debug)]
 pub enum Value {
     /// A number at each step.
     Scalar(Vec<f64>),
-    /// A text.
+    /// A string.
     Text(String),
-    /// Series.
+    /// An instant vector at each step.
     Vector(Vec<Column>),
 }
 
-/// A series' samples for a range function, and where its windows are.
+/// The input of a range function: series and their window boundaries.
 pub(crate) struct Windows {
     pub(crate) series: Vec<Series>,
     pub(crate) range: i64,
@@ -174,34 +171,34 @@ pub(crate) struct Windows {
     pub(crate) ends: Vec<i64>,
 }
 
-/// Notes of one query, at most. A reader is shown fewer.
+/// Maximum number of annotations per query. Users see fewer.
 const NOTES_MAX: usize = 1_000;
 
-/// One evaluation.
+/// The state of one evaluation.
 pub(crate) struct Eval<'a> {
     source: &'a dyn Source,
     limits: Limits,
-    /// The whole query's.
+    /// The top-level query's time range.
     outer: Query,
     taken: Cell<usize>,
-    /// Samples of windows that were looked at since somebody asked whether to give up.
+    /// Window samples processed since the last cancellation check.
     looked_at: Cell<usize>,
-    /// Samples that steps looked at, if somebody wants to know.
+    /// Total samples that steps have read, if statistics were requested.
     seen: Option<Cell<u64>>,
     given_up: Cell<bool>,
     notes: RefCell<BTreeSet<Note>>,
-    /// What is evaluated now is for this.
+    /// The histogram data that the enclosing expression needs.
     wanted: Cell<resets::Wanted>,
 }
 
-/// What a reader of an answer should be told.
+/// A warning or info annotation on a query result.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Note {
-    /// First byte in the query of what it is about.
+    /// The byte offset of the relevant expression in the query.
     pub at: usize,
-    /// It is a warning; else for information.
+    /// True for a warning, false for an info annotation.
     pub warns: bool,
-    /// In words.
+    /// The message.
     pub text: String,
 }
 
@@ -215,7 +212,7 @@ pub fn evaluate(
     evaluate_noted(node, query, source, limits).map(|(answer, _)| answer)
 }
 
-/// Evaluates a query; gives also what readers should be told, in the query's order.
+/// Evaluates a query and also returns its annotations, in query order.
 pub fn evaluate_noted(
     node: &Node,
     query: Query,
@@ -228,16 +225,16 @@ pub fn evaluate_noted(
     Ok((answer, eval.notes.into_inner().into_iter().collect()))
 }
 
-/// What a query went through.
+/// Query statistics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counts {
-    /// Samples that its steps looked at, each as often as a step did.
+    /// Samples read, counted once for each step that read them.
     pub looked_at: u64,
     /// Samples that were counted against the limit.
     pub peak: u64,
 }
 
-/// As [`evaluate_noted`], and counts.
+/// Like [`evaluate_noted`], but also returns statistics.
 pub fn evaluate_counted(
     node: &Node,
     query: Query,
@@ -285,7 +282,7 @@ impl Eval<'_> {
             return Ok(answer);
         }
         let value = self.value(node, query)?;
-        // What was counted last has not been told yet.
+        // Report a limit or timeout that the last step hit.
         self.take(0)?;
         Ok(match value {
             Value::Scalar(values) => Answer::Scalar(values),
@@ -315,7 +312,7 @@ impl Eval<'_> {
         Ok(Answer::Matrix(series.filter(|s| !s.is_empty()).collect()))
     }
 
-    /// Notes what a reader should be told of a part of the query; each once.
+    /// Adds an annotation for a part of the query, ignoring duplicates.
     pub(crate) fn note(&self, at: &Node, warns: bool, text: String) {
         let mut notes = self.notes.borrow_mut();
         if notes.len() < NOTES_MAX {
@@ -323,7 +320,7 @@ impl Eval<'_> {
         }
     }
 
-    /// Warns if one of these is no share of a whole.
+    /// Warns if a quantile is not between 0 and 1.
     pub(crate) fn check_quantile(&self, at: &Node, q: &[f64]) {
         let bad = |q: &&f64| q.is_nan() || **q < 0.0 || **q > 1.0;
         if let Some(q) = q.iter().find(bad) {
@@ -332,7 +329,7 @@ impl Eval<'_> {
         }
     }
 
-    /// Warns if one of these is more than all, of either side.
+    /// Warns if a ratio is outside -1 to 1.
     fn check_ratio(&self, at: &Node, ratios: &[f64]) {
         if let Some(ratio) = ratios.iter().find(|ratio| ratio.abs() > 1.0) {
             let (got, most) = (aggregate::number_text(*ratio), ratio.signum());
@@ -341,7 +338,7 @@ impl Eval<'_> {
         }
     }
 
-    /// Counts samples that steps look at.
+    /// Adds to the statistic of samples read.
     fn see(&self, count: impl FnOnce() -> u64) {
         if let Some(seen) = &self.seen {
             seen.set(seen.get() + count());
@@ -362,8 +359,9 @@ impl Eval<'_> {
         Ok(())
     }
 
-    /// Whether it is to give up, asked now and then, before so many more samples are looked
-    /// at. Then there is no value, and the next thing that is counted tells.
+    /// Returns whether the query is cancelled, polling the source periodically. Call it before
+    /// processing `samples` more samples. On cancellation, produce no value: the next `take`
+    /// reports the error.
     pub(crate) fn gives_up_before(&self, samples: usize) -> bool {
         let looked_at = self.looked_at.get() + samples + 1;
         self.looked_at.set(looked_at);
@@ -374,8 +372,8 @@ impl Eval<'_> {
         self.given_up.get()
     }
 
-    /// Counts a histogram that was made against the limit. Beyond it there is none, and the
-    /// next thing that is counted tells.
+    /// Counts a computed histogram against the limit. Over the limit it is dropped, and the next
+    /// `take` reports the error.
     pub(crate) fn counted(&self, content: Content) -> Content {
         match &content {
             Content::Histogram(h) if self.take(h.weight()).is_err() => Content::Nothing,
@@ -383,7 +381,7 @@ impl Eval<'_> {
         }
     }
 
-    /// The value of an expression at all steps.
+    /// Evaluates an expression at all steps.
     pub(crate) fn value(&self, node: &Node, query: Query) -> Result<Value, Error> {
         self.within(node, || self.value_of(node, query))
     }
@@ -458,7 +456,7 @@ impl Eval<'_> {
         }
     }
 
-    /// Applies a function to each value; names go.
+    /// Applies a function to each value and drops metric names.
     pub(crate) fn map(
         &self,
         columns: Vec<Column>,
@@ -467,7 +465,7 @@ impl Eval<'_> {
         self.map_steps(columns, |_, v| with(v))
     }
 
-    /// As [`Eval::map`], with the number of the step.
+    /// Like [`Eval::map`], but also passes the step index.
     pub(crate) fn map_steps(
         &self,
         columns: Vec<Column>,
@@ -481,7 +479,7 @@ impl Eval<'_> {
         self.merged(mapped.filter(|c| !c.is_empty()).collect())
     }
 
-    /// Columns of the same labels become one, if they never have a value at one step.
+    /// Merges columns with equal labels. Fails if two have a value at the same step.
     pub(crate) fn merged(&self, columns: Vec<Column>) -> Result<Vec<Column>, Error> {
         let mut places: BTreeMap<Labels, usize> = BTreeMap::new();
         let mut all: Vec<Column> = Vec::with_capacity(columns.len());
@@ -502,7 +500,7 @@ impl Eval<'_> {
         Ok(all)
     }
 
-    /// When a selector looks, instead of at `step`.
+    /// Applies the `@` and `offset` modifiers to the time `step`.
     pub(crate) fn time(&self, when: &When, step: i64) -> i64 {
         let at = match when.at {
             None => step,
@@ -514,7 +512,7 @@ impl Eval<'_> {
     }
 }
 
-/// The result of an operator on two numbers; a comparison that fails is `None`.
+/// Applies an operator to two floats. Returns `None` for a false comparison.
 pub(crate) fn operate(op: BinaryOp, a: f64, b: f64) -> Option<f64> {
     use BinaryOp::*;
     let kept = |holds: bool| holds.then_some(a);
@@ -539,8 +537,8 @@ pub(crate) fn operate(op: BinaryOp, a: f64, b: f64) -> Option<f64> {
     }
 }
 
-/// Of two whole numbers, neither below zero nor too large to be exact; of others NaN. Apart, so
-/// that the usual operators stay small.
+/// Applies a bitwise operator to non-negative, exactly representable integers; other operands give
+/// NaN. Not inlined, to keep the common operators small.
 #[inline(never)]
 fn of_bits(a: f64, b: f64, of: fn(u64, u64) -> u64) -> f64 {
     const END: f64 = (1u64 << 53) as f64;

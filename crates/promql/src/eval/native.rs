@@ -1,4 +1,4 @@
-//! What is done with histograms at a step, and with those of a window.
+//! Operators, aggregations and functions on native histograms.
 
 use super::aggregate::{Group, number_of};
 use super::over_time::Sampled;
@@ -11,13 +11,13 @@ use crate::{Error, quoted};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Where more than one kind of value comes together.
+/// An incompatible mix of sample types or bucket layouts.
 pub(super) enum Mix {
     Floats,
     Layouts,
 }
 
-/// Why histograms come together.
+/// The operation that combines two histograms.
 #[derive(Clone, Copy)]
 enum Joining {
     Subtraction,
@@ -36,7 +36,7 @@ impl Eval<'_> {
         self.note(node, true, format!("{what} metric name {name}"));
     }
 
-    /// Adds one histogram to another, or takes it away, and notes what is remarkable about it.
+    /// Adds or subtracts a histogram and records any annotations.
     fn add(
         &self,
         node: &Node,
@@ -63,7 +63,7 @@ impl Eval<'_> {
 
     fn sum(&self, node: &Node, all: &[&Arc<Histogram>]) -> Result<Histogram, Unlike> {
         let mut total = Total::new(all.first().map(|h| Histogram::clone(h)).unwrap_or_default());
-        // Of many, those that contradict each other need not be neighbours.
+        // Conflicting hints need not be adjacent.
         let any = |hint| all.iter().any(|h| h.hint == hint);
         let collision = any(ResetHint::Reset) && any(ResetHint::NoReset);
         self.remark(node, Remarks { collision, ..Remarks::default() }, "aggregation");
@@ -74,7 +74,7 @@ impl Eval<'_> {
         Ok(total.get())
     }
 
-    /// The sum or the mean.
+    /// Returns the sum or the mean.
     fn total(&self, node: &Node, all: &[&Arc<Histogram>], mean: bool) -> Result<Histogram, Unlike> {
         let (sum, count) = (self.sum(node, all)?, all.len() as f64);
         if !mean {
@@ -83,14 +83,14 @@ impl Eval<'_> {
         if sum.is_finite() || !all.iter().all(|h| h.is_finite()) {
             return Ok(sum.divided(count));
         }
-        // Halved so often that their sum is finite; halving rounds nothing away.
+        // Scale by a power of two, which is exact, so that the sum stays finite.
         let part = 0.5_f64.powf(count.log2().ceil());
         let parts: Vec<_> = all.iter().map(|h| Arc::new(Histogram::clone(h).times(part))).collect();
         let sum = self.sum(node, &parts.iter().collect::<Vec<_>>())?;
         Ok(sum.divided(count * part))
     }
 
-    /// An aggregation of a group in which there are histograms, at one step.
+    /// Aggregates a group that contains histograms, at one step.
     pub(super) fn of_both(
         &self,
         by: aggregate::By<'_>,
@@ -132,7 +132,7 @@ impl Eval<'_> {
         }
     }
 
-    /// Tells that an aggregation has nothing to do with histograms.
+    /// Adds an annotation that the aggregation ignored histograms.
     pub(super) fn note_ignored(&self, by: aggregate::By<'_>, group: &Group) {
         if group.members.iter().any(Column::has_histograms) {
             let text = format!("ignored histogram in {} aggregation", by.op.name());
@@ -140,7 +140,7 @@ impl Eval<'_> {
         }
     }
 
-    /// An operator of which one side at least is a histogram.
+    /// Applies an operator for which at least one operand is a histogram.
     pub(super) fn operate_mixed(&self, by: binary::By<'_>, a: Content, b: Content) -> Content {
         use BinaryOp::{Add, Div, Eq, Mul, Ne, Sub, TrimLower, TrimUpper};
         let kept = |holds: bool, h: Arc<Histogram>| match (by.returns_bool, holds) {
@@ -198,7 +198,7 @@ impl Eval<'_> {
         }
     }
 
-    /// A number of each histogram; what is no histogram gives none.
+    /// Computes a statistic of each histogram, ignoring floats.
     pub(super) fn of_histograms(
         &self,
         name: &str,
@@ -258,7 +258,7 @@ impl Eval<'_> {
         self.both_kinds(node, native, classic)
     }
 
-    /// Several quantiles of one vector, each under its own value of a label.
+    /// Computes several quantiles of one vector, distinguished by a label.
     pub(super) fn histogram_quantiles(
         &self,
         args: &[Node],
@@ -274,7 +274,7 @@ impl Eval<'_> {
             let q = self.scalar(arg, query)?;
             self.check_quantile(arg, &q);
             for column in self.histogram_quantile(&args[0], columns.clone(), &q)? {
-                // The quantile may be another at each step.
+                // The quantile may differ at each step.
                 let mut by_text = BTreeMap::<String, Column>::new();
                 for step in (0..q.len()).filter(|step| column.has(*step)) {
                     let text = super::labelling::open_metrics_number(q[step]);
@@ -292,7 +292,7 @@ impl Eval<'_> {
         self.merged(all)
     }
 
-    /// Observations of NaN are in no bucket, which a reader of a quantile should know.
+    /// Adds an annotation for NaN observations, which are in no bucket.
     fn note_unordered(
         &self,
         node: &Node,
@@ -309,8 +309,8 @@ impl Eval<'_> {
         }
     }
 
-    /// What native and classic histograms give; where both are of the same labels, neither
-    /// counts.
+    /// Merges native and classic histogram results. Drops both where their labels and steps
+    /// collide.
     fn both_kinds(
         &self,
         node: &Node,
@@ -342,7 +342,7 @@ impl Eval<'_> {
         self.merged(classic)
     }
 
-    /// A range function of a window with histograms; `of_numbers` is the same of numbers.
+    /// Evaluates a range function over a window with histograms. `of_numbers` is its float version.
     pub(super) fn of_both_kinds(
         &self,
         name: &str,
@@ -400,7 +400,7 @@ impl Eval<'_> {
         }
     }
 
-    /// Notes if some are no counters, or no gauges, but should be.
+    /// Warns if the histograms are gauges where counters are expected, or vice versa.
     pub(super) fn check_hints(
         &self,
         node: &Node,
@@ -442,7 +442,7 @@ impl Eval<'_> {
         difference.times(factor).into()
     }
 
-    /// The last one without the first, and with what resets of a counter took away.
+    /// Returns the last histogram minus the first, compensating for counter resets.
     pub(super) fn difference(
         &self,
         node: &Node,
@@ -450,7 +450,7 @@ impl Eval<'_> {
         all: &[HistogramSample],
     ) -> Result<Histogram, Unlike> {
         let [first, .., last] = all else { return Err(Unlike) };
-        // Of a first one that was reset at once nothing counts, not even its layout.
+        // If a reset follows the first sample, ignore that sample, including its layout.
         let reset_at_once = counter && all[1].value.is_reset_since(&first.value);
         let nothing = Histogram {
             schema: all[1].value.schema,
@@ -467,7 +467,7 @@ impl Eval<'_> {
             return Err(Unlike);
         }
         let mut result = Histogram::clone(&last.value).reduced(coarsest.min(begun.schema));
-        // Resets may contradict each other here; nobody has to be told.
+        // Conflicting reset hints are expected here, so suppress the warning.
         result.hint = ResetHint::Gauge;
         self.add(node, &mut result, begun, Joining::Subtraction)?;
         if counter {
@@ -483,7 +483,7 @@ impl Eval<'_> {
         Ok(result.compacted())
     }
 
-    /// Of the last two samples.
+    /// Evaluates `irate` or `idelta` from the last two samples.
     fn instantaneous(
         &self,
         rate: bool,
@@ -526,7 +526,7 @@ impl Eval<'_> {
     }
 }
 
-/// Which metric is meant, if it has a name.
+/// Returns the annotation suffix that names the metric, if it has a name.
 pub(super) fn of_metric(name: &str) -> String {
     match name {
         "" => String::new(),
@@ -534,7 +534,7 @@ pub(super) fn of_metric(name: &str) -> String {
     }
 }
 
-/// A number of each histogram, under the labels without a name.
+/// Maps each histogram to a float and drops metric names.
 fn numbers(columns: &[Column], of: impl Fn(usize, &Histogram) -> f64) -> Vec<Column> {
     let with = columns.iter().filter(|c| c.has_histograms());
     let column = |c: &Column| {
@@ -545,7 +545,7 @@ fn numbers(columns: &[Column], of: impl Fn(usize, &Histogram) -> f64) -> Vec<Col
     with.map(column).collect()
 }
 
-/// As [`numbers`], and the names that went.
+/// Like [`numbers`], but also returns the dropped names.
 fn named_numbers(
     columns: &[Column],
     of: impl Fn(usize, &Histogram) -> f64,
@@ -562,8 +562,8 @@ fn histogram(sample: Option<&HistogramSample>) -> Content {
     sample.map_or(Content::Nothing, |h| Content::Histogram(h.value.clone()))
 }
 
-/// How many samples of a window differ in this way from the one before; those of another
-/// kind always do.
+/// Counts the adjacent sample pairs that satisfy a predicate. A change of sample type always
+/// counts.
 fn pairs(
     window: &Window<'_>,
     of_numbers: impl Fn(f64, f64) -> bool,

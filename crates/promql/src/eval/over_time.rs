@@ -1,8 +1,8 @@
-//! Functions of a window's samples.
+//! Range functions over float samples.
 
 use super::Sample;
 
-/// A sum that does not lose what is small beside what is large (Kahan; Neumaier's form).
+/// A compensated sum (Kahan summation, Neumaier's variant).
 #[derive(Clone, Copy, Default)]
 pub(super) struct Sum {
     sum: f64,
@@ -37,7 +37,7 @@ fn values(window: &[Sample]) -> impl Iterator<Item = f64> {
     window.iter().map(|s| s.value)
 }
 
-/// The mean; by increments if the sum would be infinite.
+/// Returns the mean, computed incrementally if the sum would overflow.
 pub(super) fn mean(values: &[f64]) -> f64 {
     let sum = Sum::of(values.iter().copied());
     if sum.is_finite() || values.iter().any(|v| !v.is_finite()) {
@@ -50,7 +50,7 @@ pub(super) fn mean(values: &[f64]) -> f64 {
     mean
 }
 
-/// The population's variance (Welford).
+/// Returns the population variance (Welford's algorithm).
 pub(super) fn variance(values: impl IntoIterator<Item = f64>) -> f64 {
     let (mut n, mut mean, mut squares) = (0.0, Sum::default(), Sum::default());
     for v in values {
@@ -62,7 +62,7 @@ pub(super) fn variance(values: impl IntoIterator<Item = f64>) -> f64 {
     squares.get() / n
 }
 
-/// The `q`-quantile by interpolation between the nearest ranks.
+/// Returns the `q`-quantile, interpolating between the nearest ranks.
 pub(super) fn quantile(q: f64, mut values: Vec<f64>) -> f64 {
     if values.is_empty() || q.is_nan() {
         return f64::NAN;
@@ -85,14 +85,14 @@ pub(super) fn quantile(q: f64, mut values: Vec<f64>) -> f64 {
     let upper = (lower as usize + 1).min(values.len() - 1);
     let weight = rank - lower;
     if weight == 0.0 {
-        // Nothing between: infinities stay what they are.
+        // Skip interpolation, which would turn infinities into NaN.
         return values[lower as usize];
     }
     values[lower as usize] * (1.0 - weight) + values[upper] * weight
 }
 
-/// `rate`, `increase` (counters) and `delta`: what came to pass within the window,
-/// extrapolated to its edges where the series seems to go on there.
+/// Computes `rate`, `increase` or `delta`: the change within the window, extrapolated to each
+/// boundary that the series appears to reach.
 pub(super) fn extrapolated(
     window: &[Sample],
     end: i64,
@@ -112,13 +112,13 @@ pub(super) fn extrapolated(
             }
         }
     }
-    // A counter was never below zero.
+    // Do not extrapolate a counter below zero.
     let zero = (counter && result > 0.0 && first.value >= 0.0).then(|| first.value / result);
     let span = Sampled { first: first.at, last: last.at, count: window.len() };
     Some(result * span.stretch(end, range, zero, per_second))
 }
 
-/// The samples of a window.
+/// The time span and count of a window's samples.
 pub(super) struct Sampled {
     pub(super) first: i64,
     pub(super) last: i64,
@@ -126,8 +126,9 @@ pub(super) struct Sampled {
 }
 
 impl Sampled {
-    /// By what a difference between first and last is multiplied for the whole window.
-    /// `zero`: how long before the first it was zero, of the time between first and last.
+    /// Returns the factor that extrapolates the first-to-last difference to the whole window.
+    /// `zero` is how long before the first sample the counter was zero, as a fraction of the
+    /// sampled span.
     pub(super) fn stretch(&self, end: i64, range: i64, zero: Option<f64>, per_second: bool) -> f64 {
         let seconds = |ms: i64| ms as f64 / 1_000.0;
         let sampled = seconds(self.last - self.first);
@@ -149,7 +150,7 @@ impl Sampled {
     }
 }
 
-/// `irate` and `idelta`: of the last two samples.
+/// Computes `irate` or `idelta` from the last two samples.
 pub(super) fn instantaneous(window: &[Sample], rate: bool) -> Option<f64> {
     let [.., before, last] = window else { return None };
     let passed = last.at - before.at;
@@ -161,7 +162,7 @@ pub(super) fn instantaneous(window: &[Sample], rate: bool) -> Option<f64> {
     Some(if rate { value / (passed as f64 / 1_000.0) } else { value })
 }
 
-/// Least squares: slope a second, and the value at `origin`.
+/// Returns the least-squares slope per second and the value at `origin`.
 pub(super) fn regression(window: &[Sample], origin: i64) -> Option<(f64, f64)> {
     if window.len() < 2 {
         return None;
@@ -171,7 +172,7 @@ pub(super) fn regression(window: &[Sample], origin: i64) -> Option<(f64, f64)> {
         return first.is_finite().then_some((0.0, first)).or(Some((f64::NAN, f64::NAN)));
     }
     let n = window.len() as f64;
-    // In one walk: windows overlap, and each sample is in many.
+    // Use a single pass, because windows overlap and each sample is in many.
     let mut sums = [(); 4].map(|()| Sum::default());
     for sample in window {
         let (x, y) = ((sample.at - origin) as f64 / 1_000.0, sample.value);
@@ -184,8 +185,8 @@ pub(super) fn regression(window: &[Sample], origin: i64) -> Option<(f64, f64)> {
     Some((slope, sum_y / n - slope * sum_x / n))
 }
 
-/// The area under a series, value times seconds: by the first value of each pair of samples (0),
-/// by the second (1), or on the line between them. A NaN counts as 0.
+/// Returns the area under a series, in value-seconds. Strategy 0 uses the left sample of each pair,
+/// 1 the right, and any other the trapezoid. NaN counts as 0.
 pub(super) fn integral(window: &[Sample], way: Option<f64>) -> f64 {
     let value = |s: &Sample| if s.value.is_nan() { 0.0 } else { s.value };
     let mut sum = Sum::default();
@@ -195,7 +196,7 @@ pub(super) fn integral(window: &[Sample], way: Option<f64>) -> f64 {
         match way {
             Some(0.0) => sum.add(a * seconds),
             Some(1.0) => sum.add(b * seconds),
-            // Halves, so that what is small beside the other is not lost.
+            // Add the halves separately, so that a small one is not lost to rounding.
             _ => {
                 sum.add(a / 2.0 * seconds);
                 sum.add(b / 2.0 * seconds);
@@ -205,7 +206,7 @@ pub(super) fn integral(window: &[Sample], way: Option<f64>) -> f64 {
     sum.get()
 }
 
-/// Holt's linear method: smoothing factor and trend factor, both within 0 and 1.
+/// Applies Holt's linear method. Both factors are between 0 and 1.
 pub(super) fn smoothed(window: &[Sample], factor: f64, trend_factor: f64) -> Option<f64> {
     let [first, second, ..] = window else { return None };
     let (mut before, mut level) = (0.0, first.value);
@@ -220,14 +221,14 @@ pub(super) fn smoothed(window: &[Sample], factor: f64, trend_factor: f64) -> Opt
     Some(level)
 }
 
-/// The functions that take nothing but the window.
+/// Evaluates a range function that has no other parameters.
 pub(super) fn plain(name: &str, window: &[Sample]) -> Option<f64> {
     let all = || values(window).collect::<Vec<f64>>();
     let last = window.last()?;
     let pairs = |differs: fn(f64, f64) -> bool| {
         window.windows(2).filter(|p| differs(p[0].value, p[1].value)).count() as f64
     };
-    // A NaN gives way to any number.
+    // Any number replaces NaN.
     let best = |better: fn(f64, f64) -> bool| {
         let mut best = window[0];
         for s in window {

@@ -1,6 +1,6 @@
-//! Which series `limit_ratio` keeps: by a hash of their labels, so that a series is always in or
-//! always out, and a ratio and its complement share nothing and leave nothing out. It is the hash of
-//! Prometheus (XXH64, from its specification), so that both keep the same ones.
+//! Series sampling for `limit_ratio`. A hash of the labels decides, so the choice is stable, and a
+//! ratio and its complement partition the series. The hash is Prometheus's (XXH64, written from its
+//! specification), so both keep the same series.
 
 use crate::labels::Labels;
 
@@ -12,8 +12,8 @@ const PRIMES: [u64; 5] = [
     0x27d4_eb2f_1656_67c5,
 ];
 
-/// Whether a series is kept: its hash lies below the ratio, or, for a negative one, at or above its
-/// complement.
+/// Returns whether to keep a series: its hash must be below the ratio or, for a negative ratio, at
+/// or above the complement.
 pub(super) fn keeps(labels: &Labels, ratio: f64) -> bool {
     let mut bytes = Vec::new();
     for text in labels.iter().flat_map(|(name, value)| [name, value]) {
@@ -35,7 +35,7 @@ fn round(state: u64, lane: u64) -> u64 {
     state.wrapping_add(lane.wrapping_mul(PRIMES[1])).rotate_left(31).wrapping_mul(PRIMES[0])
 }
 
-/// With the seed 0.
+/// Computes XXH64 with seed 0.
 fn xxh64(bytes: &[u8]) -> u64 {
     let [p1, p2, p3, p4, p5] = PRIMES;
     let (mut hash, mut rest) = (p5, bytes);

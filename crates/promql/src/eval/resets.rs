@@ -1,24 +1,25 @@
-//! Where counts and sums of histograms are all that is wanted, Prometheus reads no buckets, and looks
-//! for resets while it reads. So it knows there of contradictions that nobody told it, and warns.
+//! Counter reset detection for histograms. When a query needs only counts and sums, Prometheus
+//! skips the buckets and detects resets while reading. It can then warn about conflicting resets
+//! that no stored hint shows.
 
 use super::Eval;
 use crate::ast::{Aggregation, BinaryOp, Expr, Node};
 use crate::native::{HistogramSample, ResetHint};
 use std::sync::Arc;
 
-/// What an expression is for.
+/// The histogram data that an expression needs.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Wanted {
     #[default]
     Unknown,
-    /// Counts and sums alone.
+    /// Only counts and sums.
     Counts,
-    /// Buckets; nothing below changes that.
+    /// Buckets. No subexpression overrides this.
     Buckets,
 }
 
 impl Wanted {
-    /// Of the parts of an expression.
+    /// Returns the requirement for `node`'s subexpressions.
     fn below(self, node: &Node) -> Wanted {
         use BinaryOp::{Eq, Ne, TrimLower, TrimUpper};
         match &node.expr {
@@ -43,7 +44,7 @@ impl Wanted {
 }
 
 impl Eval<'_> {
-    /// Evaluates something while it is known what its parts are for.
+    /// Runs `evaluate` with the requirement for `node`'s subexpressions in effect.
     pub(super) fn within<T>(&self, node: &Node, evaluate: impl FnOnce() -> T) -> T {
         let before = self.wanted.replace(self.wanted.get().below(node));
         let value = evaluate();
@@ -59,8 +60,7 @@ impl Eval<'_> {
         value
     }
 
-    /// Says of each histogram but the first whether there was a reset before it, if that is how
-    /// Prometheus reads them.
+    /// Fills in unknown reset hints after the first histogram, in the cases where Prometheus does.
     pub(super) fn find_resets(&self, all: &mut [HistogramSample]) {
         if self.wanted.get() != Wanted::Counts {
             return;

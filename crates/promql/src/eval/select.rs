@@ -1,4 +1,4 @@
-//! Series to columns and windows.
+//! Selector evaluation: turns series into columns and windows.
 
 use super::{ABSENT, Column, Content, Eval, Query, Sample, Series, Value, Windows, is_stale};
 use crate::ast::{Expr, Node, Selector, When};
@@ -19,24 +19,24 @@ impl Eval<'_> {
         Ok(found)
     }
 
-    /// The first and the last moment that a selector looks at.
+    /// Returns a selector's first and last evaluation times.
     pub(super) fn reach(&self, when: &When, query: Query) -> (i64, i64) {
         let last = query.at(query.steps().saturating_sub(1));
         (self.time(when, query.start), self.time(when, last))
     }
 
-    /// The newest value within the lookback, which is open at its old end.
+    /// Selects the latest value within the lookback window, whose start is exclusive.
     pub(super) fn instant(&self, selector: &Selector, query: Query) -> Result<Vec<Column>, Error> {
         self.newest(selector, query, |s| s.value, |h| Content::Histogram(h.value.clone()))
     }
 
-    /// As [`Eval::timestamps`], with histograms as they are.
+    /// Like [`Eval::timestamps`], but leaves histograms unchanged.
     pub(super) fn sample_times(&self, s: &Selector, query: Query) -> Result<Vec<Column>, Error> {
         let time = |s: &Sample| s.at as f64 / 1_000.0;
         self.newest(s, query, time, |h| Content::Histogram(h.value.clone()))
     }
 
-    /// As [`Eval::instant`], but the samples' times, s.
+    /// Like [`Eval::instant`], but returns the sample timestamps in seconds.
     pub(super) fn timestamps(&self, s: &Selector, query: Query) -> Result<Vec<Column>, Error> {
         let seconds = |at: i64| at as f64 / 1_000.0;
         self.newest(s, query, |s| seconds(s.at), |h| Content::Number(seconds(h.at)))
@@ -81,7 +81,7 @@ impl Eval<'_> {
         Ok(columns)
     }
 
-    /// What a range function looks at.
+    /// Evaluates a range selector or subquery into windows for a range function.
     pub(super) fn windows(&self, node: &Node, query: Query) -> Result<Windows, Error> {
         match &node.expr {
             Expr::Paren(inner) => self.windows(inner, query),
@@ -93,7 +93,7 @@ impl Eval<'_> {
             Expr::Subquery { inner, range, step, time, .. } => {
                 let step = step.unwrap_or(self.limits.subquery_step);
                 let (first, last) = self.reach(time, query);
-                // Steps sit on multiples of the step, wherever the query begins.
+                // Align steps to multiples of the step, regardless of the query's start.
                 let start = (first - range).div_euclid(step) * step + step;
                 let inner_query = Query { start, end: last, step };
                 let series = match self.with_buckets(|| self.value(inner, inner_query))? {
@@ -130,7 +130,7 @@ impl Eval<'_> {
     }
 }
 
-/// The newest sample of either kind at each time, if it is fresh.
+/// Selects the latest float or histogram at each time, unless it is stale or outside the lookback.
 fn newest_of_both(
     series: Series,
     times: impl Iterator<Item = i64>,
@@ -158,7 +158,7 @@ fn newest_of_both(
     Column::mixed(labels, contents)
 }
 
-/// What a range function sees of a series at one step.
+/// A range function's input for one series at one step.
 pub(super) struct Window<'a> {
     pub(super) step: usize,
     pub(super) end: i64,
@@ -168,7 +168,7 @@ pub(super) struct Window<'a> {
 }
 
 impl Windows {
-    /// The samples of all windows.
+    /// Returns the total number of samples in all windows.
     fn looked_at(&self) -> u64 {
         let of = |s: &Series| {
             let (mut numbers, mut histograms) = (Slide::default(), Slide::default());
@@ -182,8 +182,8 @@ impl Windows {
         self.series.iter().map(of).sum()
     }
 
-    /// Computes a value of each window that has one; names go unless `named`. Windows with
-    /// histograms have a function of their own.
+    /// Computes a value for each non-empty window, using `of_mixed` for those with histograms.
+    /// Drops metric names unless `named` is set.
     pub(super) fn each(
         self,
         named: bool,
@@ -219,7 +219,7 @@ impl Windows {
     }
 }
 
-/// A window that moves over samples. With `@` all windows are one; else they only move on.
+/// A sliding window over samples. It only moves forward, and with `@` it stays in place.
 #[derive(Default)]
 struct Slide {
     from: usize,

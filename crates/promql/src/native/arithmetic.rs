@@ -1,29 +1,29 @@
-//! Histograms added, subtracted and scaled, and what a reset of one is. Two that are not
-//! equally fine are brought to the coarser of their layouts first.
+//! Histogram arithmetic and counter reset detection. Operands with different resolutions are first
+//! converted to the coarser layout.
 
 use super::{CUSTOM, Histogram, ResetHint, bound};
 use std::borrow::Cow;
 
-/// One has exponential buckets and the other custom ones.
+/// The error for combining exponential buckets with custom buckets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Unlike;
 
-/// What happened beside an addition.
+/// Conditions worth an annotation that arose in an addition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Remarks {
-    /// One is known to have been reset and the other not to.
+    /// The reset hints conflict: one operand was reset and the other was not.
     pub collision: bool,
-    /// Custom buckets had other bounds: only those of both are left.
+    /// The custom bounds differed, so only the common ones remain.
     pub fewer_bounds: bool,
 }
 
-/// The bucket of a coarser schema in which one lies.
+/// Maps a bucket index to a schema that is `by` levels coarser.
 fn coarser(index: i32, by: u32) -> i32 {
-    // Of a difference beyond this nothing but the sign is left.
+    // A larger shift would also leave only the sign.
     (index.wrapping_sub(1) >> by.min(31)).wrapping_add(1)
 }
 
-/// Adds up those of one index; they are in order.
+/// Sums buckets with equal indices. The input must be sorted.
 fn gathered(buckets: impl IntoIterator<Item = (i32, f64)>) -> Vec<(i32, f64)> {
     let mut all: Vec<(i32, f64)> = Vec::new();
     for (index, count) in buckets {
@@ -35,8 +35,8 @@ fn gathered(buckets: impl IntoIterator<Item = (i32, f64)>) -> Vec<(i32, f64)> {
     all
 }
 
-/// Joins buckets to others, as a function has it for each index. Histograms of one series mostly
-/// have the same ones: then nothing moves.
+/// Merges `others` into `to`, combining counts with `of`. Works in place when the indices match, as
+/// they usually do within a series.
 pub(super) fn join(
     to: &mut Vec<(i32, f64)>,
     others: &[(i32, f64)],
@@ -69,13 +69,14 @@ fn merged(
     }
 }
 
-/// The bounds that both have.
+/// Returns the bounds common to both.
 fn common(a: &[f64], b: &[f64]) -> Vec<f64> {
     a.iter().filter(|bound| b.binary_search_by(|x| x.total_cmp(bound)).is_ok()).copied().collect()
 }
 
 impl Histogram {
-    /// With coarser exponential buckets; as it is if they are not coarser.
+    /// Reduces the resolution to `schema`. Does nothing unless that is a coarser exponential
+    /// schema.
     pub fn reduced(mut self, schema: i32) -> Histogram {
         if self.schema > schema && self.schema != CUSTOM && schema != CUSTOM {
             let by = self.schema.abs_diff(schema);
@@ -87,7 +88,7 @@ impl Histogram {
         self
     }
 
-    /// With these bounds, all of which it has.
+    /// Merges custom buckets into `bounds`, a subset of the current bounds.
     fn rebound(mut self, bounds: &[f64]) -> Histogram {
         let place = |index: i32| match self.bounds.get(index.max(0) as usize) {
             Some(bound) => bounds.partition_point(|b| b < bound) as i32,
@@ -98,8 +99,8 @@ impl Histogram {
         self
     }
 
-    /// The zero bucket if it were this wide, and how wide it is then: no bucket with
-    /// observations is divided.
+    /// Returns the zero bucket's count and threshold after widening to `threshold`. It widens
+    /// further to avoid splitting a non-empty bucket.
     fn wider_zero(&self, threshold: f64) -> (f64, f64) {
         let mut wide = threshold;
         loop {
@@ -123,7 +124,7 @@ impl Histogram {
         }
     }
 
-    /// Makes the zero bucket this wide, or wider.
+    /// Widens the zero bucket to at least `threshold`.
     fn widen_zero(&mut self, threshold: f64) {
         if threshold <= self.zero_threshold || self.is_custom() {
             return;
@@ -134,7 +135,7 @@ impl Histogram {
         self.negative.retain(|(index, _)| bound(*index, schema) > wide);
     }
 
-    /// Adds another, by a factor.
+    /// Adds `other` multiplied by `factor`.
     fn add_by(&mut self, other: &Histogram, factor: f64) -> Result<Remarks, Unlike> {
         let (remarks, other) = self.align(other)?;
         self.count += other.count * factor;
@@ -143,7 +144,7 @@ impl Histogram {
         Ok(remarks)
     }
 
-    /// Takes a layout that is for both, and gives the other one in that.
+    /// Converts `self` to a layout that fits both, and returns `other` in that layout.
     pub(super) fn align<'a>(
         &mut self,
         other: &'a Histogram,
@@ -161,7 +162,7 @@ impl Histogram {
         if self.schema == other.schema && self.zero_threshold == other.zero_threshold {
             return Ok((remarks, Cow::Borrowed(other)));
         }
-        // Each may have to give way to the other, again and again.
+        // Widening one zero bucket may force the other to widen again.
         let mut other = other.clone();
         while self.zero_threshold != other.zero_threshold {
             other.widen_zero(self.zero_threshold);
@@ -172,7 +173,7 @@ impl Histogram {
         Ok((remarks, Cow::Owned(other.reduced(schema))))
     }
 
-    /// Takes the layout of another, which is no finer.
+    /// Adopts the layout of `other`, which must not be finer.
     pub(super) fn follow(&mut self, other: &Histogram) {
         if self.bounds != other.bounds {
             *self = std::mem::take(self).rebound(&other.bounds);
@@ -196,7 +197,7 @@ impl Histogram {
         join(&mut self.negative, &other.negative, |_, a, b| a + b * factor);
     }
 
-    /// What is known of a sum; says whether the two contradict each other.
+    /// Combines the reset hints for a sum. Returns whether they conflict.
     fn join_hint(&mut self, other: ResetHint) -> bool {
         use ResetHint::{Gauge, Unknown};
         let (joined, collision) = match (self.hint, other) {
@@ -209,7 +210,7 @@ impl Histogram {
         collision
     }
 
-    /// Both together, or one without the other; `None`: one has custom buckets alone.
+    /// Returns the sum or difference, or `None` if only one operand has custom buckets.
     pub fn joined(mut self, other: &Histogram, subtract: bool) -> Option<Histogram> {
         self.add_by(other, if subtract { -1.0 } else { 1.0 }).ok().map(|_| self)
     }
@@ -222,14 +223,14 @@ impl Histogram {
         self.add_by(other, -1.0)
     }
 
-    /// Each count and the sum, as a function has it.
+    /// Applies a function to every count and to the sum.
     fn each(&mut self, of: impl Fn(f64) -> f64) {
         let buckets = self.positive.iter_mut().chain(&mut self.negative).map(|(_, count)| count);
         let all = buckets.chain([&mut self.zero_count, &mut self.count, &mut self.sum]);
         all.for_each(|count| *count = of(*count));
     }
 
-    /// Whether all counts and the sum are.
+    /// Returns whether all counts and the sum are finite.
     pub(crate) fn is_finite(&self) -> bool {
         let mut buckets = self.positive.iter().chain(&self.negative).map(|(_, count)| *count);
         let all = [self.zero_count, self.count, self.sum];
@@ -255,14 +256,14 @@ impl Histogram {
         self
     }
 
-    /// Without empty buckets.
+    /// Removes empty buckets.
     pub fn compacted(mut self) -> Histogram {
         self.positive.retain(|(_, count)| *count != 0.0);
         self.negative.retain(|(_, count)| *count != 0.0);
         self
     }
 
-    /// Whether both hold the same observations in the same buckets.
+    /// Returns whether both have the same observations in the same buckets.
     pub fn same(&self, other: &Histogram) -> bool {
         let number = |a: f64, b: f64| a == b || a.is_nan() && b.is_nan();
         let filled = |buckets: &[(i32, f64)]| -> Vec<(i32, f64)> {
@@ -278,7 +279,7 @@ impl Histogram {
             && filled(&self.negative) == filled(&other.negative)
     }
 
-    /// Whether the counter was reset since the one before.
+    /// Returns whether the counter was reset since `before`.
     pub fn is_reset_since(&self, before: &Histogram) -> bool {
         match self.hint {
             ResetHint::Reset => return true,
@@ -299,7 +300,7 @@ impl Histogram {
         }
         let mut before = before.clone();
         before.widen_zero(self.zero_threshold);
-        // It is wider only if a bucket that had observations would be divided.
+        // The threshold ends up wider only if a non-empty bucket would be split.
         if before.zero_threshold != self.zero_threshold || self.zero_count < before.zero_count {
             return true;
         }
@@ -308,7 +309,7 @@ impl Histogram {
     }
 }
 
-/// Whether a bucket has less than before.
+/// Returns whether any bucket's count decreased.
 fn falls(now: &[(i32, f64)], before: &[(i32, f64)]) -> bool {
     before.iter().any(|(index, count)| {
         let found = now.binary_search_by_key(index, |(i, _)| *i);

@@ -1,12 +1,12 @@
-//! What a histogram tells of the observations: quantiles, shares, their spread. Within an
-//! exponential bucket they are taken to be spread evenly over the logarithm, within others
-//! evenly.
+//! Estimates quantiles, fractions and variance from a histogram. Observations are assumed to be
+//! log-uniform within an exponential bucket and uniform within other buckets.
 
 use super::{Bucket, Histogram};
 
 impl Histogram {
-    /// Of a histogram with nothing below zero the zero bucket begins at zero, and likewise
-    /// ends there. A custom bucket without a lower bound begins at zero if it can.
+    /// Tightens a bucket's bounds. The zero bucket starts at zero if there are only positive
+    /// buckets, and ends there if there are only negative ones. A custom bucket without a lower
+    /// bound starts at zero if its upper bound is positive.
     pub(super) fn narrowed(&self, mut bucket: Bucket) -> Bucket {
         if self.is_custom() {
             if bucket.lower == f64::NEG_INFINITY && bucket.upper > 0.0 {
@@ -26,7 +26,7 @@ impl Histogram {
         self.is_custom() || bucket.lower <= 0.0 && bucket.upper >= 0.0
     }
 
-    /// Whether some of its observations were NaN: they are in no bucket.
+    /// Returns whether some observations were NaN, and so are in no bucket.
     pub(crate) fn has_unordered(&self) -> bool {
         let found = || self.buckets().map(|bucket| bucket.count).sum::<f64>();
         self.sum.is_nan() && !self.is_custom() && found() < self.count
@@ -42,7 +42,7 @@ impl Histogram {
         if self.count == 0.0 || q.is_nan() {
             return f64::NAN;
         }
-        // Observations of NaN are in no bucket: then it has to be counted from below.
+        // NaN observations are in no bucket, so with them we must count from below.
         let upwards = self.sum.is_nan() || q < 0.5;
         let mut rank = if upwards { q * self.count } else { (1.0 - q) * self.count };
         let (mut count, mut last) = (0.0, None);
@@ -71,7 +71,7 @@ impl Histogram {
         self.within(&bucket, rank / bucket.count)
     }
 
-    /// The value below which a share of a bucket's observations is.
+    /// Returns the value below which `share` of a bucket's observations lie.
     fn within(&self, bucket: &Bucket, share: f64) -> f64 {
         if self.is_even(bucket) {
             return bucket.lower + (bucket.upper - bucket.lower) * share;
@@ -84,7 +84,7 @@ impl Histogram {
         }
     }
 
-    /// Which share of a bucket's observations is below a value in it.
+    /// Returns the fraction of a bucket's observations below `value`, which is in the bucket.
     pub(super) fn share(&self, bucket: &Bucket, value: f64) -> f64 {
         if self.is_even(bucket) {
             if bucket.lower == f64::NEG_INFINITY {
@@ -101,7 +101,7 @@ impl Histogram {
         }
     }
 
-    /// How many observations are below a value.
+    /// Estimates the number of observations below `value`.
     fn rank(&self, value: f64) -> f64 {
         let mut rank = 0f64;
         for bucket in self.buckets().map(|bucket| self.narrowed(bucket)) {
@@ -127,7 +127,7 @@ impl Histogram {
         (self.rank(upper) - self.rank(lower)) / self.count
     }
 
-    /// The variance, if each observation were in the middle of its bucket.
+    /// Estimates the variance, placing each observation at its bucket's midpoint.
     pub(crate) fn variance(&self) -> f64 {
         let mean = self.sum / self.count;
         let of = |bucket: Bucket| {

@@ -1,8 +1,7 @@
-//! Native histograms: how many observations lie in which bucket, where the bounds of the
-//! buckets grow by a constant factor, or are given.
+//! Native histograms, with exponential or custom bucket bounds.
 //!
-//! Buckets are held as pairs of an index and a count; spans, which say which indices follow
-//! one another, are a matter of what is written (see [`Histogram::spans`]).
+//! Buckets are stored as (index, count) pairs. Spans of consecutive indices are used only for
+//! encoding (see [`Histogram::spans`]).
 
 mod arithmetic;
 mod estimate;
@@ -18,84 +17,84 @@ pub(crate) use total::Total;
 use std::fmt;
 use std::sync::Arc;
 
-/// The schema of buckets with bounds of their own.
+/// The schema number for custom buckets.
 pub const CUSTOM: i32 = -53;
-/// The schemas of buckets that grow by 2^(2^-schema).
+/// The exponential schemas, whose bounds grow by a factor of 2^(2^-schema).
 pub const SCHEMAS: std::ops::RangeInclusive<i32> = -4..=8;
-/// Buckets of a histogram from outside, at most.
+/// Maximum number of buckets in an externally supplied histogram.
 pub const BUCKETS_MAX: usize = 10_000;
 
-/// What is known of a counter's reset between a histogram and the one before.
+/// Indicates whether a counter reset occurred since the previous histogram.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ResetHint {
-    /// Nothing.
+    /// No information.
     #[default]
     Unknown,
-    /// There was one.
+    /// A reset occurred.
     Reset,
-    /// There was none.
+    /// No reset occurred.
     NoReset,
-    /// It is no counter.
+    /// The histogram is a gauge.
     Gauge,
 }
 
-/// Counts of observations in buckets; see the file's header.
+/// A native histogram.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Histogram {
-    /// Whether it was reset.
+    /// The counter reset hint.
     pub hint: ResetHint,
-    /// How fine the buckets are: bucket `i` ends at 2^(i × 2^-schema); or [`CUSTOM`].
+    /// The resolution: bucket `i` ends at 2^(i × 2^-schema). [`CUSTOM`] selects custom buckets.
     pub schema: i32,
-    /// Observations whose size is at most this are in the zero bucket.
+    /// The largest absolute value that falls in the zero bucket.
     pub zero_threshold: f64,
     /// Observations in the zero bucket.
     pub zero_count: f64,
-    /// Observations in all.
+    /// Total number of observations.
     pub count: f64,
     /// Sum of all observations.
     pub sum: f64,
-    /// Buckets of positive values, or all custom ones: indices and counts, ascending.
+    /// Positive or custom buckets, as (index, count) in ascending order.
     pub positive: Vec<(i32, f64)>,
-    /// Buckets of negative values, likewise, away from zero.
+    /// Negative buckets in the same form, ordered away from zero.
     pub negative: Vec<(i32, f64)>,
-    /// Upper bounds of custom buckets, ascending; one without a bound follows.
+    /// Ascending upper bounds of custom buckets. An implicit `+Inf` bucket follows.
     pub bounds: Vec<f64>,
 }
 
-/// A histogram and when: Unix time, ms.
+/// A histogram sample.
 #[derive(Clone, Debug, PartialEq)]
 pub struct HistogramSample {
-    /// When.
+    /// Unix time, in ms.
     pub at: i64,
-    /// What.
+    /// The histogram.
     pub value: Arc<Histogram>,
 }
 
-/// Observations between two bounds.
+/// A bucket with explicit bounds.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Bucket {
-    /// Where it begins.
+    /// The lower bound.
     pub lower: f64,
-    /// Where it ends.
+    /// The upper bound.
     pub upper: f64,
-    /// Whether what equals the lower bound is in it.
+    /// Whether the lower bound is inclusive.
     pub lower_within: bool,
-    /// Whether what equals the upper bound is in it.
+    /// Whether the upper bound is inclusive.
     pub upper_within: bool,
-    /// How many observations.
+    /// The number of observations.
     pub count: f64,
 }
 
-/// Buckets whose indices follow one another.
+/// A run of buckets with consecutive indices.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Span {
-    /// Of the first one its index; of others how many are left out before.
+    /// The starting index for the first span, otherwise the gap after the previous span.
     pub offset: i32,
-    /// How many buckets.
+    /// The number of buckets.
     pub length: u32,
 }
 
-/// Why something from outside is no histogram.
+/// The error for an invalid histogram.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NoHistogram(pub String);
 
@@ -111,11 +110,11 @@ fn no<T>(why: impl Into<String>) -> Result<T, NoHistogram> {
     Err(NoHistogram(why.into()))
 }
 
-/// Where a bucket ends.
+/// Returns an exponential bucket's upper bound.
 pub(crate) fn bound(index: i32, schema: i32) -> f64 {
     if schema <= 0 {
         let exponent = i64::from(index) << -schema;
-        // The last one before infinity has all numbers that there are.
+        // The last finite bucket extends to the largest float.
         return if exponent == 1_024 { f64::MAX } else { power(exponent) };
     }
     let exponent = i64::from(index >> schema);
@@ -132,32 +131,32 @@ fn power(exponent: i64) -> f64 {
 }
 
 impl Histogram {
-    /// Whether its buckets have bounds of their own.
+    /// Returns whether the histogram has custom buckets.
     pub fn is_custom(&self) -> bool {
         self.schema == CUSTOM
     }
 
-    /// How many buckets it has, the zero bucket not counted.
+    /// Returns the number of buckets, excluding the zero bucket.
     pub fn len(&self) -> usize {
         self.positive.len() + self.negative.len()
     }
 
-    /// Whether it has no buckets.
+    /// Returns whether the histogram has no buckets.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// How many samples of a number take as much memory.
+    /// Returns the histogram's memory size, measured in float samples.
     pub fn weight(&self) -> usize {
         8 + self.len() + self.bounds.len() / 2
     }
 
-    /// Whether it says that its series ended.
+    /// Returns whether the histogram is a staleness marker.
     pub fn is_stale(&self) -> bool {
         crate::is_stale(self.sum)
     }
 
-    /// Whether it could have been observed: what is from outside is checked.
+    /// Validates an externally supplied histogram.
     pub fn check(&self) -> Result<(), NoHistogram> {
         if !SCHEMAS.contains(&self.schema) && !self.is_custom() {
             return no(format!("the schema {} is not known", self.schema));
@@ -203,7 +202,8 @@ impl Histogram {
         Ok(())
     }
 
-    /// Observations of NaN are in no bucket; else the buckets have all that there are.
+    /// Checks that the buckets add up to the count, allowing for NaN observations, which are in no
+    /// bucket.
     fn check_count(&self) -> Result<(), NoHistogram> {
         let counts = self.positive.iter().chain(&self.negative).map(|(_, count)| *count);
         let total: f64 = counts.sum::<f64>() + self.zero_count;
@@ -214,7 +214,7 @@ impl Histogram {
         Ok(())
     }
 
-    /// Its buckets from the lowest on, those with observations alone.
+    /// Iterates over the non-empty buckets in ascending order.
     pub fn buckets(&self) -> impl DoubleEndedIterator<Item = Bucket> + '_ {
         let negative = self.negative.iter().rev().map(|&(index, count)| Bucket {
             lower: -bound(index, self.schema),
@@ -240,7 +240,7 @@ impl Histogram {
         negative.chain(zero).chain(positive).filter(|bucket| bucket.count != 0.0)
     }
 
-    /// Where a positive bucket ends.
+    /// Returns a positive bucket's upper bound.
     fn ends(&self, index: i32) -> f64 {
         match usize::try_from(index) {
             _ if !self.is_custom() => bound(index, self.schema),
@@ -249,7 +249,7 @@ impl Histogram {
         }
     }
 
-    /// Which indices these buckets have.
+    /// Encodes these buckets' indices as spans.
     pub fn spans(buckets: &[(i32, f64)]) -> Vec<Span> {
         let (mut spans, mut next) = (Vec::<Span>::new(), 0i32);
         for (index, _) in buckets {
@@ -262,7 +262,7 @@ impl Histogram {
         spans
     }
 
-    /// The indices that spans name. Spans come from outside.
+    /// Validates untrusted spans and expands them to indices.
     pub fn indices(spans: impl IntoIterator<Item = Span>) -> Result<Vec<i32>, NoHistogram> {
         let (mut indices, mut next) = (Vec::new(), 0i32);
         for (i, span) in spans.into_iter().enumerate() {

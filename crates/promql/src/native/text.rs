@@ -1,10 +1,10 @@
-//! Histograms as text: as people see them, and the notation of test files,
-//! `{{schema:1 count:5 sum:3 z_bucket:1 buckets:[1 3]}}`.
+//! Text forms of histograms: the display format, and the test file notation `{{schema:1 count:5
+//! sum:3 z_bucket:1 buckets:[1 3]}}`.
 
 use super::{Bucket, CUSTOM, Histogram, NoHistogram, ResetHint, no};
 use std::fmt;
 
-/// A number, with an exponent where its digits would be many.
+/// Formats a number, with an exponent if it is very large or small.
 fn general(v: f64) -> String {
     if v == 0.0 || !v.is_finite() || (1e-4..1e21).contains(&v.abs()) {
         return crate::eval::number_text(v);
@@ -37,8 +37,8 @@ impl fmt::Display for Histogram {
     }
 }
 
-/// A histogram in the notation of test files at the beginning of a text, and what stands
-/// behind it.
+/// Parses a histogram in test file notation from the start of `text`. Also returns the remaining
+/// text.
 pub fn read(text: &str) -> Result<(Histogram, &str), NoHistogram> {
     let body = text.strip_prefix("{{").ok_or(NoHistogram("a histogram begins with {{".into()))?;
     let end = body.find("}}").ok_or(NoHistogram("}} is missing".into()))?;
@@ -75,7 +75,7 @@ pub fn read(text: &str) -> Result<(Histogram, &str), NoHistogram> {
     Ok((read, behind))
 }
 
-/// A name, its value, and what follows.
+/// Splits off a `name:value` pair and returns it with the remaining text.
 fn pair(text: &str) -> Result<(&str, &str, &str), NoHistogram> {
     let Some((name, rest)) = text.split_once(':') else {
         return no(format!("{text:?} is no name with a value"));

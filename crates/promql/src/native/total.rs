@@ -1,18 +1,17 @@
-//! Many histograms added up. What is small is not lost beside what is large: what each addition
-//! rounds away is kept (Kahan; Neumaier's form). Counts are whole numbers mostly, of which nothing
-//! is rounded away, so that this costs them nothing.
+//! Compensated summation of histograms (Kahan summation, Neumaier's variant). Counts are usually
+//! integers without rounding error, so compensation costs them nothing.
 
 use super::arithmetic::{Remarks, join};
 use super::{Histogram, Unlike};
 
-/// A sum, and what was rounded away from it; both in one layout.
+/// A running sum and its rounding error, both in the same layout.
 #[derive(Default)]
 pub(crate) struct Total {
     sum: Histogram,
     lost: Histogram,
 }
 
-/// What a sum of two lacks.
+/// Returns the rounding error of `sum = a + b`.
 fn error(a: f64, b: f64, sum: f64) -> f64 {
     match sum.is_finite() {
         false => 0.0,
@@ -41,7 +40,7 @@ fn add_all(sum: &mut Vec<(i32, f64)>, lost: &mut Vec<(i32, f64)>, values: &[(i32
 }
 
 impl Total {
-    /// Begins with one.
+    /// Starts a sum with its first histogram.
     pub(crate) fn new(first: Histogram) -> Total {
         let lost = Histogram {
             schema: first.schema,

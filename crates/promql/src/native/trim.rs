@@ -1,10 +1,10 @@
-//! `</` and `>/`: a histogram without its observations above or below a value. Where the value is
-//! within a bucket, part of that bucket is estimated to stay, as for a quantile. The sum is known
-//! no longer then: each observation that is left counts as the middle of its bucket.
+//! The trim operators `</` and `>/`, which remove a histogram's observations above or below a
+//! value. A bucket that contains the value is interpolated, as for a quantile. The sum is then
+//! estimated from the remaining buckets' midpoints.
 
 use super::{Bucket, Histogram};
 
-/// What is left of a bucket: how many observations, and the value that each is taken for.
+/// The remainder of a trimmed bucket: its count and representative value.
 struct Left {
     count: f64,
     middle: f64,
@@ -13,7 +13,7 @@ struct Left {
 const NOTHING: Left = Left { count: 0.0, middle: 0.0 };
 
 impl Histogram {
-    /// Without what is above a value, or else without what is below.
+    /// Removes the observations above `at` if `above` is set, otherwise those below.
     pub(crate) fn trimmed(self, at: f64, above: bool) -> Histogram {
         let before = self.compacted();
         let mut after = before.clone();
@@ -72,8 +72,8 @@ impl Histogram {
     }
 }
 
-/// Of a bucket without a bound on one side the observations are infinitely far away, but for one
-/// that ends above zero: that begins there, as for quantiles.
+/// Trims an unbounded bucket. Its observations count as infinitely far away, except that a bucket
+/// with a positive upper bound starts at zero, as for quantiles.
 fn endless(bucket: &Bucket, at: f64, above: bool) -> Left {
     let Bucket { lower, upper, count, .. } = *bucket;
     let from_zero = lower.is_infinite() && upper.is_finite() && upper > 0.0;

@@ -1,4 +1,4 @@
-//! Lengths of time, and what computes them.
+//! Parses durations and duration expressions.
 
 use super::{DEPTH_MAX, Parser, show};
 use crate::Error;
@@ -6,21 +6,21 @@ use crate::eval::Query;
 use crate::length::Length;
 use crate::lex::{DURATION_MAX, Token};
 
-/// Signs in a length, at most.
+/// Maximum number of operators in a duration expression.
 const SIGNS_MAX: usize = 100;
 
-/// A length, and what it was computed from, if that is more than a number.
+/// A duration in ms, with its expression unless it is a literal.
 pub(super) type Written = (i64, Option<Length>);
 
 impl Parser {
-    /// A length above 0: all that stands there.
+    /// Parses a full duration expression, which must be positive.
     pub(super) fn duration(&mut self, what: &str) -> Result<Written, Error> {
         let from = self.span();
         let length = self.sum(what, 1, &mut 0)?;
         self.checked(length, true, from.start)
     }
 
-    /// An offset: one number or duration, or what is in parentheses.
+    /// Parses an offset: an optional sign and a single term.
     pub(super) fn signed_duration(&mut self) -> Result<Written, Error> {
         let from = self.span().start;
         let minus = self.takes("-");
@@ -47,10 +47,10 @@ impl Parser {
         {
             return Err(fail("duration out of range"));
         }
-        // It is the same in any query.
+        // The expression is constant.
         let ms = match length {
             Length::Ms(ms) => ms,
-            // Read to the nanosecond; what is below a millisecond is cut off.
+            // Round to nanoseconds, then truncate to ms.
             Length::Seconds(s) => (s * 1e9).round() as i64 / 1_000_000,
             _ => length.ms(Query::instant(0), false).map_err(fail)?,
         };
@@ -60,7 +60,7 @@ impl Parser {
         Ok((ms, (!bare).then_some(length)))
     }
 
-    /// Terms with signs between them, none of which binds weaker.
+    /// Parses terms joined by operators of precedence `lowest` or higher.
     fn sum(&mut self, what: &str, lowest: u8, signs: &mut usize) -> Result<Length, Error> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
@@ -78,7 +78,7 @@ impl Parser {
                 return self.fail(format!("a duration has more than {SIGNS_MAX} operators"));
             }
             self.next();
-            // The power is the only one that goes from the right.
+            // Only `^` is right-associative.
             let right = self.sum(what, binds + u8::from(sign != '^'), signs)?;
             left = Length::Two(sign, Box::new(left), Box::new(right));
         }

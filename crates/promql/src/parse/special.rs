@@ -1,5 +1,5 @@
-//! What stands in one place only: the arguments of `info`, `fill` behind an operator, and
-//! `anchored` and `smoothed` behind a selector.
+//! Parses special syntax: the arguments of `info`, the `fill` modifiers, and `anchored` and
+//! `smoothed`.
 
 use super::{Parser, show};
 use crate::Error;
@@ -7,7 +7,8 @@ use crate::ast::{BinaryOp, Edges, Expr, Matching, Node, Selector};
 use crate::lex::Token;
 
 impl Parser {
-    /// Of `info`: the second is no selector of series, but conditions on labels, any or none.
+    /// Parses the arguments of `info`. The second is a possibly empty list of label matchers, not a
+    /// series selector.
     pub(super) fn info_args(&mut self) -> Result<Vec<Node>, Error> {
         let place = "function call";
         self.expect("(", place)?;
@@ -19,7 +20,7 @@ impl Parser {
             }
             let selector = Selector { matchers: self.matchers(None)?, ..Selector::default() };
             let node = Node { expr: Expr::Vector(selector), span: from.start..self.end() };
-            // A time may stand there too, but says nothing.
+            // Time modifiers are accepted here but ignored.
             args.push(self.postfix(node)?);
         }
         self.expect(")", place)?;
@@ -27,7 +28,7 @@ impl Parser {
         Ok(args)
     }
 
-    /// `anchored` or `smoothed`, which was taken already.
+    /// Applies an `anchored` or `smoothed` keyword that was just consumed.
     pub(super) fn set_edges(&mut self, node: &mut Node, edges: Edges) -> Result<(), Error> {
         let (name, place) = (edges.name(), self.end());
         let selector = match &mut node.expr {
@@ -47,7 +48,8 @@ impl Parser {
         Ok(())
     }
 
-    /// `fill(0)`, `fill_left(0)` and `fill_right(0)`: what counts where a side has nothing.
+    /// Parses `fill(0)`, `fill_left(0)` and `fill_right(0)`, which supply values for missing
+    /// series.
     pub(super) fn fills(&mut self, op: BinaryOp, matching: &mut Matching) -> Result<(), Error> {
         while let Some(which) = self.fill_word() {
             if op.of_sets() {
@@ -84,7 +86,8 @@ impl Parser {
         Ok(())
     }
 
-    /// Which of them comes next. A series may be named like one.
+    /// Returns the fill keyword that comes next. It must precede `(`, since a metric may have the
+    /// same name.
     fn fill_word(&self) -> Option<String> {
         let Token::Name(name) = self.peek() else { return None };
         let word = name.to_ascii_lowercase();
