@@ -1,31 +1,30 @@
-//! The states of an alerting rule's alerts.
+//! Alert state for alerting rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use synod_promql::{Labels, NAME};
 
-/// The series that say which alerts are pending or firing.
+/// The metric that lists pending and firing alerts.
 pub const ALERTS: &str = "ALERTS";
-/// The series that say since when: what `for` is restored from after a restart.
+/// The metric that records when alerts became active, used to restore `for` after a restart.
 pub const FOR_STATE: &str = "ALERTS_FOR_STATE";
-/// How long an alert that ended is kept, so that those who were told of it are told of
-/// its end, ms.
+/// Retention of a resolved alert, in ms, so that receivers learn of its resolution.
 const KEPT: i64 = 15 * 60_000;
-/// What was sent is valid for so many times the interval between two sendings.
+/// A sent alert is valid for this many resend intervals.
 const VALID_FOR: i64 = 4;
 
-/// What an alert is doing.
+/// An alert's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum State {
     /// Its condition does not hold.
     Inactive,
-    /// It holds, but not for long enough.
+    /// Its condition holds, but not yet for long enough.
     Pending,
-    /// It fires.
+    /// The alert is firing.
     Firing,
 }
 
 impl State {
-    /// As Prometheus writes it.
+    /// Returns the state's name in Prometheus.
     pub fn name(self) -> &'static str {
         match self {
             State::Inactive => "inactive",
@@ -38,30 +37,30 @@ impl State {
 /// One alert of a rule. Times are Unix ms.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Alert {
-    /// What it is doing.
+    /// The current state.
     pub state: State,
-    /// Its labels, `alertname` among them.
+    /// Its labels, including `alertname`.
     pub labels: Labels,
-    /// Its texts, in order of their names.
+    /// Its annotations, sorted by name.
     pub annotations: Vec<(String, String)>,
-    /// The expression's value when it held last.
+    /// The expression's value when the condition last held.
     pub value: f64,
-    /// Since when the condition holds.
+    /// The time since which the condition has held.
     pub active_at: i64,
-    /// Since when it fires, once it does.
+    /// The time it started firing, if it has.
     pub fired_at: Option<i64>,
-    /// When it ended, if it did.
+    /// The time it resolved, if it has.
     pub resolved_at: Option<i64>,
-    /// When it was handed out for sending last.
+    /// The time it was last handed out for sending.
     pub sent_at: Option<i64>,
-    /// Until when those who were told of it take it as firing.
+    /// The time until which receivers treat it as firing.
     pub valid_until: i64,
-    /// Since when it fires only because of `keep_firing_for`.
+    /// The time since which only `keep_firing_for` keeps it firing.
     pub kept_since: Option<i64>,
 }
 
 impl Alert {
-    /// One whose condition holds since now.
+    /// Creates a pending alert that becomes active at `at`.
     pub(crate) fn new(
         labels: Labels,
         annotations: Vec<(String, String)>,
@@ -92,29 +91,29 @@ impl Alert {
         }
     }
 
-    /// When it ended or, while it fires, until when it is taken as firing.
+    /// Returns the resolution time or, while firing, the end of the alert's validity.
     pub fn ends_at(&self) -> i64 {
         self.resolved_at.unwrap_or(self.valid_until)
     }
 }
 
-/// All alerts of a rule, those that ended lately among them.
+/// A rule's alerts, including recently resolved ones.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Alerts {
     all: BTreeMap<Labels, Alert>,
-    /// How long a condition holds before its alert fires.
+    /// The `for` duration.
     pub hold: i64,
-    /// How long it fires after that.
+    /// The `keep_firing_for` duration.
     pub keep: i64,
 }
 
 impl Alerts {
-    /// None.
+    /// Creates an empty set.
     pub fn new(hold: i64, keep: i64) -> Alerts {
         Alerts { all: BTreeMap::new(), hold, keep }
     }
 
-    /// Takes what the expression gave; returns how many are active.
+    /// Applies an evaluation's results and returns the number of active alerts.
     pub fn update(&mut self, at: i64, found: Vec<Alert>) -> usize {
         let mut seen = BTreeSet::new();
         for new in found {
@@ -153,22 +152,22 @@ impl Alerts {
         self.active().count()
     }
 
-    /// Forgets all: the rule gave more than its limit.
+    /// Drops all alerts. Used when the rule exceeds its limit.
     pub fn clear(&mut self) {
         self.all.clear();
     }
 
-    /// Those that are pending or firing.
+    /// Iterates over pending and firing alerts.
     pub fn active(&self) -> impl Iterator<Item = &Alert> {
         self.all.values().filter(|a| a.state != State::Inactive)
     }
 
-    /// As [`Alerts::active`], to be changed.
+    /// Like [`Alerts::active`], but mutable.
     pub fn active_mut(&mut self) -> impl Iterator<Item = &mut Alert> {
         self.all.values_mut().filter(|a| a.state != State::Inactive)
     }
 
-    /// Those that somebody is to be told of now, with how long they are valid.
+    /// Returns the alerts due for sending, marking them sent and extending their validity.
     pub fn take_due(&mut self, at: i64, resend: i64, interval: i64) -> Vec<Alert> {
         let mut out = Vec::new();
         for alert in self.all.values_mut().filter(|a| a.wants_sending(at, resend)) {
@@ -179,7 +178,7 @@ impl Alerts {
         out
     }
 
-    /// The series about the active ones.
+    /// Returns the `ALERTS` and `ALERTS_FOR_STATE` samples for the active alerts.
     pub fn series(&self) -> Vec<(Labels, f64)> {
         let mut out = Vec::new();
         for alert in self.active() {
@@ -192,7 +191,7 @@ impl Alerts {
     }
 }
 
-/// Whether it fires on although its condition does not hold any more.
+/// Returns whether `keep_firing_for` keeps the alert firing after its condition ended.
 fn kept(alert: &mut Alert, at: i64, keep: i64) -> bool {
     if alert.state != State::Firing || keep == 0 {
         return false;

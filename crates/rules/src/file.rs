@@ -1,4 +1,4 @@
-//! Rule files: read, and checked as promtool does.
+//! Parses rule files and validates them as promtool does.
 
 use crate::template::Template;
 use crate::yaml;
@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use synod_promql::{Kind, Labels, NAME, Node, parse};
 
-/// Where something stands in a file; both from 1.
+/// A position in a file. Line and column are 1-based.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Place {
     /// Line.
@@ -17,14 +17,14 @@ pub struct Place {
     pub column: u64,
 }
 
-/// What is wrong with a file, and where.
+/// An error in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileError {
-    /// Where, if that is known.
+    /// The position, if known.
     pub place: Option<Place>,
-    /// Group, number of the rule from 1, and the rule's name, if it is one of a rule.
+    /// The group name, 1-based rule number and rule name, if the error is in a rule.
     pub rule: Option<(String, usize, String)>,
-    /// Why.
+    /// The error message.
     pub why: String,
 }
 
@@ -42,61 +42,61 @@ impl fmt::Display for FileError {
 
 impl std::error::Error for FileError {}
 
-/// A rule file, checked.
+/// A validated rule file.
 #[derive(Clone, Debug, Default)]
 pub struct RuleFile {
     /// Its groups.
     pub groups: Vec<GroupSpec>,
 }
 
-/// A group as its file says.
+/// A rule group's definition.
 #[derive(Clone, Debug)]
 pub struct GroupSpec {
-    /// Its name, once in a file.
+    /// Its name, unique within the file.
     pub name: String,
-    /// How often it is evaluated, ms; `None`: as all.
+    /// The evaluation interval in ms, or `None` for the global default.
     pub interval: Option<i64>,
-    /// How far back from now its queries look, ms; `None`: as all.
+    /// The query offset in ms, or `None` for the global default.
     pub query_offset: Option<i64>,
-    /// Series or alerts of a rule, at most; 0: as many as there are.
+    /// Maximum number of series or alerts per rule; 0 means unlimited.
     pub limit: usize,
-    /// In their order.
+    /// The rules, in file order.
     pub rules: Vec<RuleSpec>,
 }
 
-/// A rule as its file says.
+/// A rule's definition.
 #[derive(Clone, Debug)]
 pub struct RuleSpec {
-    /// What it gives.
+    /// Whether it is a recording or an alerting rule.
     pub kind: RuleKind,
-    /// What is evaluated.
+    /// The expression to evaluate.
     pub expr: Node,
-    /// Labels of what it gives, the group's among them; of alerts, they are templates.
+    /// Labels to add to the output, including the group's. For alerts, they are templates.
     pub labels: Vec<(String, Template)>,
-    /// Where it stands.
+    /// Its position in the file.
     pub place: Place,
 }
 
-/// See [`RuleSpec`].
+/// The kind of a [`RuleSpec`].
 #[derive(Clone, Debug)]
 pub enum RuleKind {
-    /// Series of that name.
+    /// A recording rule, with its metric name.
     Record(String),
-    /// Alerts.
+    /// An alerting rule.
     Alert {
-        /// Their name.
+        /// The alert name.
         name: String,
-        /// How long the condition holds before they fire, ms.
+        /// The `for` duration, in ms.
         hold: i64,
-        /// How long they fire after it held last, ms.
+        /// The `keep_firing_for` duration, in ms.
         keep: i64,
-        /// Texts about them.
+        /// The annotation templates.
         annotations: Vec<(String, Template)>,
     },
 }
 
 impl RuleSpec {
-    /// The name of its series or alerts.
+    /// Returns the metric or alert name.
     pub fn name(&self) -> &str {
         match &self.kind {
             RuleKind::Record(name) | RuleKind::Alert { name, .. } => name,
@@ -153,12 +153,12 @@ fn place<T>(of: &Spanned<T>) -> Place {
     Place { line: of.referenced.line(), column: of.referenced.column() }
 }
 
-/// A duration as Prometheus's files have it, ms.
+/// Parses a duration in Prometheus's config syntax into ms.
 pub(crate) fn duration(text: &str) -> Option<i64> {
     if text == "0" { Some(0) } else { synod_promql::duration(text) }
 }
 
-/// Gathers what is wrong.
+/// Collects validation errors.
 struct Check {
     errors: Vec<FileError>,
 }
@@ -180,7 +180,7 @@ impl Check {
 }
 
 impl RuleFile {
-    /// Reads a file; all that is wrong, if something is.
+    /// Parses and validates a file, reporting all validation errors.
     pub fn parse(text: &str) -> Result<RuleFile, Vec<FileError>> {
         let raw: Option<RawFile> = yaml(text).map_err(|e| vec![e])?;
         let mut check = Check { errors: Vec::new() };
@@ -315,7 +315,7 @@ impl Check {
         }
     }
 
-    /// What is no template (labels of recording rules) is kept as it is.
+    /// Parses the values as templates or, for recording rule labels, keeps them literal.
     fn templates(
         &mut self,
         what: &str,
@@ -343,14 +343,14 @@ fn texts(all: Texts) -> Vec<(String, String)> {
     all.map(|(name, text)| (name, text.unwrap_or_default())).collect()
 }
 
-/// Whether every version of Prometheus takes that as a name: the newer take any text.
+/// Returns whether every Prometheus version accepts this name. Newer versions accept any string.
 fn is_classic(name: &str) -> bool {
     let first = name.chars().next();
     first.is_some_and(|c| c.is_ascii_alphabetic() || c == '_' || c == ':')
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == ':')
 }
 
-/// Names of series and labels that Prometheus before 3.0 refuses, each once.
+/// Returns the distinct metric and label names that Prometheus before 3.0 rejects.
 pub fn modern_names<'a>(files: impl IntoIterator<Item = &'a RuleFile>) -> Vec<String> {
     let mut found = BTreeSet::new();
     for rule in files.into_iter().flat_map(|f| &f.groups).flat_map(|g| &g.rules) {
@@ -364,8 +364,7 @@ pub fn modern_names<'a>(files: impl IntoIterator<Item = &'a RuleFile>) -> Vec<St
     found.into_iter().collect()
 }
 
-/// Rules that give the same name with the same labels as one before them: name and labels
-/// of each, once.
+/// Returns the name and labels of each duplicated rule, once.
 pub fn duplicates<'a>(files: impl IntoIterator<Item = &'a RuleFile>) -> Vec<(String, Labels)> {
     let (mut seen, mut twice) = (BTreeSet::new(), BTreeSet::new());
     for rule in files.into_iter().flat_map(|f| &f.groups).flat_map(|g| &g.rules) {

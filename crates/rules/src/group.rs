@@ -1,4 +1,4 @@
-//! Groups of rules, and one evaluation of them.
+//! Rule groups and their evaluation.
 
 use crate::alert::{Alert, Alerts, FOR_STATE};
 use crate::file::{GroupSpec, Place, RuleKind, RuleSpec};
@@ -11,39 +11,39 @@ use synod_promql::{Histogram, Labels, Limits, Matcher, NAME, Query, STALE, Sourc
 /// Label with an alert's name.
 const ALERTNAME: &str = "alertname";
 
-/// Where series come from and go to.
+/// The storage that rules read from and write to.
 pub trait Store: Source {
-    /// Takes samples of one time; gives how many were refused.
+    /// Appends float samples at one timestamp. Returns the number rejected.
     fn append(&self, at: i64, samples: &[(Labels, f64)]) -> usize;
 
-    /// The same of histograms.
+    /// Appends histogram samples at one timestamp. Returns the number rejected.
     fn append_histograms(&self, at: i64, all: &[(Labels, Arc<Histogram>)]) -> usize;
 }
 
-/// What all groups have in common.
+/// Settings shared by all groups.
 #[derive(Clone, Debug, Default)]
 pub struct Environment {
     /// `$externalLabels`.
     pub external_labels: Labels,
-    /// `$externalURL`: where this server's pages are.
+    /// `$externalURL`: the base URL of this server's UI.
     pub external_url: String,
-    /// What the queries of a rule may take.
+    /// Limits for rule queries.
     pub limits: Limits,
 }
 
-/// How the last evaluation of a rule went.
+/// The outcome of a rule's last evaluation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Health {
-    /// There was none.
+    /// The rule has not been evaluated.
     Unknown,
-    /// It worked.
+    /// The evaluation succeeded.
     Good,
-    /// It failed.
+    /// The evaluation failed.
     Bad,
 }
 
 impl Health {
-    /// As Prometheus writes it.
+    /// Returns the name that Prometheus uses.
     pub fn name(self) -> &'static str {
         match self {
             Health::Unknown => "unknown",
@@ -53,13 +53,13 @@ impl Health {
     }
 }
 
-/// How states are brought back after a restart; ms.
+/// Settings for restoring alert state after a restart, in ms.
 #[derive(Clone, Copy, Debug)]
 pub struct Restore {
-    /// A longer outage begins all alerts anew.
+    /// The outage tolerance. After a longer outage, all alerts start over.
     pub tolerance: i64,
-    /// An alert that was pending does not fire sooner than that; rules whose `for` is
-    /// shorter are not restored.
+    /// The grace period before a restored pending alert may fire. Rules with a shorter `for` are
+    /// not restored.
     pub grace: i64,
 }
 
@@ -69,23 +69,23 @@ impl Default for Restore {
     }
 }
 
-/// A rule and what is known of it.
+/// A rule with its runtime state.
 #[derive(Clone, Debug)]
 pub struct Rule {
-    /// Its labels, expression and so on.
+    /// The rule's definition.
     pub spec: RuleSpec,
-    /// How its last evaluation went.
+    /// The outcome of the last evaluation.
     pub health: Health,
-    /// Why that failed; empty if it did not.
+    /// The last evaluation's error, or empty.
     pub error: String,
-    /// When it was evaluated last, Unix ms.
+    /// The time of the last evaluation, in Unix ms.
     pub last: Option<i64>,
-    /// Samples that the store refused in all evaluations.
+    /// Total number of samples that the store rejected.
     pub refused: u64,
-    /// The series that it gave last.
+    /// The series that the last evaluation produced.
     given: BTreeSet<Labels>,
     alerts: Alerts,
-    /// Its alerts' states are back from before the restart, or there was none.
+    /// False while alert state awaits restoration after a restart.
     restored: bool,
 }
 
@@ -107,12 +107,12 @@ impl Rule {
         }
     }
 
-    /// Its alerts that are pending or firing.
+    /// Iterates over the rule's pending and firing alerts.
     pub fn active(&self) -> impl Iterator<Item = &Alert> {
         self.alerts.active()
     }
 
-    /// Whether it is the same rule, so that what is known of the one holds for the other.
+    /// Returns whether `other` is the same rule, so that state can carry over.
     fn is(&self, other: &Rule) -> bool {
         let texts = |all: &[(String, Template)]| -> Vec<(String, String)> {
             all.iter().map(|(n, t)| (n.clone(), t.text().to_owned())).collect()
@@ -127,23 +127,23 @@ impl Rule {
 /// A group of rules that are evaluated one after the other.
 #[derive(Clone, Debug)]
 pub struct Group {
-    /// Its name, once in a file.
+    /// Its name, unique within the file.
     pub name: String,
-    /// The file.
+    /// The file that defines it.
     pub file: String,
-    /// How often it is evaluated, ms.
+    /// The evaluation interval, in ms.
     pub interval: i64,
-    /// How far back from now it looks, ms.
+    /// The query offset, in ms.
     pub offset: i64,
-    /// Series or alerts of a rule, at most; 0: as many as there are.
+    /// Maximum number of series or alerts per rule; 0 means unlimited.
     pub limit: usize,
-    /// In their order.
+    /// The rules, in evaluation order.
     pub rules: Vec<Rule>,
     environment: Arc<Environment>,
 }
 
-/// The last moment at or before `now` at which a group is due: groups of one interval are
-/// spread over it, always in the same way.
+/// Returns a group's latest scheduled time at or before `now`. Groups are spread deterministically
+/// over their interval.
 pub fn slot(file: &str, group: &str, interval: i64, now: i64) -> i64 {
     let interval = interval.max(1);
     // FNV-1a.
@@ -156,7 +156,7 @@ pub fn slot(file: &str, group: &str, interval: i64, now: i64) -> i64 {
 }
 
 impl Group {
-    /// A group of a file; `interval` and `offset` hold where the file says nothing.
+    /// Creates a group. `interval` and `offset` are the defaults if the file sets none.
     pub fn new(
         spec: GroupSpec,
         file: &str,
@@ -175,8 +175,8 @@ impl Group {
         }
     }
 
-    /// Takes over what is known of the rules that another group, read before, has too; the
-    /// series of those that are not here any more end.
+    /// Takes over the state of matching rules from the group's previous version, and marks the
+    /// series of removed rules stale.
     pub fn take_over(&mut self, mut old: Group, at: i64, store: &dyn Store) {
         for rule in &mut self.rules {
             let Some(place) = old.rules.iter().position(|r| r.is(rule)) else { continue };
@@ -194,7 +194,7 @@ impl Group {
         old.end(at, store);
     }
 
-    /// The series of all rules end: the group is not wanted any more.
+    /// Marks all of the group's series stale when the group is removed.
     pub fn end(&mut self, at: i64, store: &dyn Store) {
         for rule in &mut self.rules {
             let ended: Vec<(Labels, f64)> =
@@ -205,8 +205,8 @@ impl Group {
         }
     }
 
-    /// From now on, until [`Group::restore`], alerting rules write no series: those of before
-    /// the restart are to be read first.
+    /// Stops alerting rules from writing series until [`Group::restore`] has read those from before
+    /// the restart.
     pub fn await_restore(&mut self) {
         for rule in &mut self.rules {
             rule.restored = !matches!(rule.spec.kind, RuleKind::Alert { .. });
@@ -220,7 +220,7 @@ impl Group {
         }
     }
 
-    /// Evaluates one rule; what it gives is in the store before this returns.
+    /// Evaluates one rule. Its results are in the store when this returns.
     pub fn eval_rule(&mut self, index: usize, at: i64, store: &dyn Store) {
         let environment = self.environment.clone();
         let (limit, offset) = (self.limit, self.offset);
@@ -261,8 +261,8 @@ impl Group {
         rule.given = labels;
     }
 
-    /// Brings back since when alerts are active, from the series that were written before a
-    /// restart. To be called after an evaluation, so that it is known which are.
+    /// Restores alerts' activation times from the series written before a restart. Call it after an
+    /// evaluation, which determines the active alerts.
     pub fn restore(&mut self, at: i64, store: &dyn Store, how: &Restore) -> Result<(), String> {
         for rule in &mut self.rules {
             if rule.restored {
@@ -276,8 +276,7 @@ impl Group {
         Ok(())
     }
 
-    /// The alerts that somebody is to be told of now; again if they were told longer ago than
-    /// `resend` ms.
+    /// Returns the alerts due for sending, including those last sent more than `resend` ms ago.
     pub fn take_due(&mut self, at: i64, resend: i64) -> Vec<(usize, Alert)> {
         let (mut out, interval) = (Vec::new(), self.interval);
         for (index, rule) in self.rules.iter_mut().enumerate() {
@@ -295,7 +294,7 @@ fn over(limit: usize, count: usize, what: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The series of a recording rule.
+/// Evaluates a recording rule and returns its samples.
 fn record(
     spec: &RuleSpec,
     name: &str,
@@ -324,7 +323,7 @@ fn record(
 }
 
 impl Rule {
-    /// The series of an alerting rule.
+    /// Evaluates an alerting rule, updates its alerts and returns their state series.
     fn alert(
         &mut self,
         at: i64,
@@ -389,7 +388,7 @@ impl Rule {
             let since = (last.value as i64).saturating_mul(1_000);
             let left = hold - (last.at - since);
             alert.active_at = if left <= 0 {
-                // It fired: it does so again at the next evaluation.
+                // It was firing, so it fires again at the next evaluation.
                 since
             } else if left < how.grace {
                 at + how.grace - hold
@@ -401,7 +400,7 @@ impl Rule {
         Ok(())
     }
 
-    /// Where it stands in its file.
+    /// Returns the rule's position in its file.
     pub fn place(&self) -> Place {
         self.spec.place
     }

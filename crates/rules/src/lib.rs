@@ -1,25 +1,23 @@
-//! Recording and alerting rules as Prometheus has them.
+//! Prometheus-compatible recording and alerting rules.
 //!
-//! **What it is**: rule files ([`RuleFile`]), the templates of alerts ([`Template`]), groups of
-//! rules that are evaluated ([`Group`]) with the states of their alerts, and the unit tests
-//! of rule files ([`mod@unit`]).
+//! **What it is**: rule files ([`RuleFile`]), alert templates ([`Template`]), rule group evaluation
+//! with alert state ([`Group`]), and unit tests for rule files ([`mod@unit`]).
 //!
-//! **Why a crate**: it is pure. Series come from a [`Store`] and go to it; time is an
-//! argument; where alerts are sent is the caller's concern.
+//! **Why a crate**: it is pure. Series are read from and written to a [`Store`], time is an
+//! argument, and the caller delivers alerts.
 //!
 //! **Invariants**
-//! - What is read from a file is bounded before it is read, and a template's steps, depth and
-//!   output are bounded while it runs: neither panics, whatever it holds.
-//! - An alert fires only after its condition held at every evaluation for as long as its
-//!   `for` says.
-//! - A series that a rule gave and gives no more ends at the evaluation that saw it gone.
+//! - A file's size is checked before parsing, and a template's steps, depth and output are bounded
+//!   while it runs. Neither panics on any input.
+//! - An alert fires only after its condition has held at every evaluation for its `for` duration.
+//! - A series that a rule stops producing is marked stale at the first evaluation that lacks it.
 //!
 //! **Must not know**: HTTP, files, clocks.
 //!
-//! **Absences**: native histograms as values of templates (they see 0); templates of consoles.
+//! **Absences**: native histograms as template values (templates see 0); console templates.
 //!
-//! Source of the semantics: the Prometheus documentation, "Defining recording rules",
-//! "Alerting rules", "Template reference", "Unit testing for rules".
+//! The semantics follow the Prometheus documentation: "Defining recording rules", "Alerting rules",
+//! "Template reference" and "Unit testing for rules".
 
 mod alert;
 mod file;
@@ -39,7 +37,7 @@ pub use yaml::{first_document, unseen, yaml};
 use std::sync::Arc;
 use synod_promql::{Answer, Histogram, Labels, Limits, Node, Query, Series, Source, evaluate};
 
-/// What a sample holds.
+/// A sample's value.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Observed {
     /// A number.
@@ -48,7 +46,7 @@ pub enum Observed {
     Histogram(Arc<Histogram>),
 }
 
-/// The samples of an instant query as alerts and templates see them: a histogram as 0.
+/// Runs an instant query for alerts and templates, which see a histogram as 0.
 fn samples(
     node: &Node,
     query: Query,
@@ -62,7 +60,7 @@ fn samples(
     Ok(observed(node, query, source, limits)?.into_iter().map(number).collect())
 }
 
-/// The samples of an instant query; a scalar is one without labels.
+/// Runs an instant query. A scalar result becomes one sample without labels.
 fn observed(
     node: &Node,
     query: Query,
@@ -86,7 +84,7 @@ fn observed(
     }
 }
 
-/// As a form's value in an address.
+/// Escapes a URL query value with form encoding.
 fn query_escaped(text: &str) -> String {
     let mut out = String::new();
     for b in text.bytes() {
@@ -101,7 +99,7 @@ fn query_escaped(text: &str) -> String {
     out
 }
 
-/// The path of Prometheus's page that shows an expression, as a table or a graph.
+/// Returns the Prometheus UI path that shows an expression as a table or graph.
 pub fn link(expression: &str, table: bool) -> String {
     format!("/graph?g0.expr={}&g0.tab={}", query_escaped(expression), u8::from(table))
 }

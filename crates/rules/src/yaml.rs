@@ -1,4 +1,4 @@
-//! YAML as people write it, and what is wrong with it in plain words.
+//! Lenient YAML parsing with readable error messages.
 
 use crate::{FileError, Place};
 use serde::de::DeserializeOwned;
@@ -6,13 +6,13 @@ use serde_saphyr::Error;
 use std::borrow::Cow;
 use synod_base::{kind, misfit};
 
-/// Texts that are written as nothing, at most.
+/// Maximum number of nulls that are replaced by empty strings.
 const NULLS_MAX: usize = 100;
-/// Bytes of a file, at most.
+/// Maximum file size, in bytes.
 const FILE_MAX: usize = 16 << 20;
 
-/// Reads the first document of a file. The error names its place and repeats no value: passwords
-/// stand in such files.
+/// Parses a file's first YAML document. Errors give a position but never quote a value, because
+/// such files contain passwords.
 pub fn yaml<T: DeserializeOwned>(text: &str) -> Result<T, FileError> {
     let fail = |place, why| FileError { place, rule: None, why };
     if text.len() > FILE_MAX {
@@ -44,7 +44,8 @@ fn parsed<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
     serde_saphyr::from_str_with_options(text, options)
 }
 
-/// The text with an empty one where it has nothing, and a text is expected: as Prometheus reads it.
+/// Replaces the null that caused a "string expected" error with an empty string, as Prometheus
+/// reads it.
 fn without_null(text: &str, e: &Error) -> Option<String> {
     let Error::NullIntoString { location } = e.without_snippet() else { return None };
     let line_at: usize =
@@ -56,7 +57,7 @@ fn without_null(text: &str, e: &Error) -> Option<String> {
     Some(format!("{before}''{}", &rest[written.len()..]))
 }
 
-/// What is wrong with a line of settings that a person can hardly see.
+/// Describes a hard-to-see mistake in a config line: a no-break space or a Markdown fence.
 pub fn unseen(line: &str) -> Option<&'static str> {
     let before_texts = line.split(['"', '\'']).next().unwrap_or_default();
     if before_texts.contains('\u{a0}') {
@@ -85,7 +86,7 @@ fn plainly(e: &Error) -> String {
         e => {
             let told = e.to_string();
             let told = told.lines().next().unwrap_or_default();
-            // The place stands in front already.
+            // The position is already printed as a prefix.
             let told = told.rfind(" at line ").map_or(told, |at| &told[..at]);
             misfit(told).unwrap_or_else(|| {
                 "this cannot be read: look at the indentation, quotes and brackets here".into()
@@ -94,7 +95,7 @@ fn plainly(e: &Error) -> String {
     }
 }
 
-/// The first document of a YAML file, which is all that Prometheus reads: many files end with a
+/// Returns a YAML file's first document, which is all that Prometheus reads. Many files end with
 /// `---`.
 pub fn first_document(text: &str) -> &str {
     let (mut at, mut begun) = (0, false);

@@ -1,11 +1,11 @@
-//! The functions that every template of Go has.
+//! The built-in functions of Go templates.
 
 use super::format::{printf, quoted};
 use super::functions::string;
 use super::{Value, exec::OUTPUT_MAX};
 use std::cmp::Ordering;
 
-/// All names, and how many arguments each takes at least and at most.
+/// Function names with their minimum and maximum argument counts.
 pub(crate) const FUNCTIONS: [(&str, usize, usize); 18] = [
     ("call", 1, usize::MAX),
     ("eq", 2, usize::MAX),
@@ -72,7 +72,7 @@ fn bounded(text: String) -> Result<String, String> {
     Ok(text)
 }
 
-/// What is no text on either side is set apart by a space; `println` always does.
+/// Joins arguments, with a space between two non-strings. `println` always adds the space.
 fn print(args: &[Value], always: bool) -> Result<String, String> {
     let mut out = String::new();
     let mut text_before = true;
@@ -93,8 +93,7 @@ fn print(args: &[Value], always: bool) -> Result<String, String> {
     Ok(out)
 }
 
-/// Numbers are compared with numbers of their own type only, as Go does: `gt $value 5`
-/// fails, and says so.
+/// Tests equality. As in Go, comparing numbers of different types is an error, as in `gt $value 5`.
 fn same(a: &Value, b: &Value) -> Result<bool, String> {
     match (a, b) {
         (Value::Bool(a), Value::Bool(b)) => Ok(a == b),
@@ -173,7 +172,7 @@ fn slice(args: &[Value]) -> Result<Value, String> {
     }
 }
 
-/// Each character by what stands for it, if something does.
+/// Replaces each character for which `of` returns an escape.
 fn escaped(text: &str, of: fn(char) -> Option<String>) -> Result<String, String> {
     let mut out = String::new();
     for c in text.chars() {

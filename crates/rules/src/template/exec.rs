@@ -1,17 +1,17 @@
-//! Running a template.
+//! Template execution.
 
 use super::parse::{Branch, Node, Operand, Pipeline, Tree};
 use super::{Context, Data, TemplateError, Value, functions};
 use std::rc::Rc;
 
-/// Nodes, operands and calls of one expansion, at most.
+/// Maximum number of nodes, operands and calls evaluated per expansion.
 const STEPS_MAX: usize = 100_000;
-/// How deep blocks, parentheses and templates may nest while they run.
+/// Maximum runtime nesting of blocks, parentheses and templates.
 const DEPTH_MAX: usize = 150;
-/// Bytes of what it gives and of any text on the way, at most.
+/// Maximum size of the output and of any intermediate string, in bytes.
 pub(crate) const OUTPUT_MAX: usize = 256 << 10;
 
-/// Why running stops.
+/// The reason execution stopped early.
 enum Stop {
     Break,
     Continue,
@@ -34,7 +34,7 @@ struct Exec<'a> {
     line: usize,
 }
 
-/// The text that a template gives.
+/// Expands a parsed template.
 pub(crate) fn expand(tree: &Tree, context: &Context<'_>) -> Result<String, TemplateError> {
     let root = Value::Data(Rc::new(Data {
         labels: context.labels.clone(),
@@ -110,7 +110,7 @@ impl Exec<'_> {
         Ok(())
     }
 
-    /// As [`Exec::list`], without what it declares.
+    /// Runs [`Exec::list`] in a new variable scope.
     fn scoped(&mut self, nodes: &[Node], dot: &Value) -> Result<(), Stop> {
         let (scope, depth) = (self.variables.len(), self.depth);
         let done = self.list(nodes, dot);
@@ -271,7 +271,7 @@ impl Exec<'_> {
             if count == 0 {
                 return Err(self.fail(format!("wrong number of args for {name}: want at least 1")));
             }
-            // The first that decides is the result; those behind it are not looked at.
+            // Short-circuit: the first deciding operand is the result.
             let mut value = Value::Nil;
             for operand in operands {
                 value = self.operand(operand, dot)?;
@@ -314,7 +314,7 @@ impl Exec<'_> {
     }
 }
 
-/// A field, a key, or a method without arguments.
+/// Evaluates a field, a map key, or a method without arguments.
 fn field(of: &Value, name: &str) -> Result<Value, String> {
     let found = match of {
         Value::Labels(labels) => Some(Value::Text(labels.get(name).to_owned())),

@@ -1,16 +1,16 @@
-//! Numbers and `printf`, printed as Go prints them: people compare texts of alerts.
+//! Number formatting and `printf`. The output must match Go's, because people compare alert texts.
 
 use super::Value;
 use std::fmt::Write;
 
-/// Widths and precisions, at most; more is an error in the text, as in Go.
+/// Maximum width or precision. As in Go, exceeding it puts an error in the output.
 const WIDTH_MAX: usize = 1_000;
-/// Below this exponent, or from the precision on, `%g` writes an exponent.
+/// `%g` uses exponent notation below this exponent, or at or above the precision.
 const EXPONENT_MIN: i32 = -4;
-/// The precision by which the shortest form decides that.
+/// The precision that the shortest form uses for that decision.
 const SHORTEST_DECIDES: i32 = 6;
 
-/// The digits of a number and its decimal exponent: `1.25e3` is `("125", 3)`.
+/// Returns a number's digits and decimal exponent: `1.25e3` gives `("125", 3)`.
 fn digits(v: f64, precision: Option<usize>) -> (String, i32) {
     let text = match precision {
         Some(p) => format!("{:.*e}", p.saturating_sub(1), v.abs()),
@@ -31,7 +31,7 @@ fn sign(v: f64) -> &'static str {
     if v.is_sign_negative() { "-" } else { "" }
 }
 
-/// A number with an exponent and as few digits as tell it from all others: `1.5e+00`.
+/// Formats a number in the shortest exponent notation that round-trips, such as `1.5e+00`.
 pub fn exponential(v: f64) -> String {
     special(v).map_or_else(
         || {
@@ -42,7 +42,7 @@ pub fn exponential(v: f64) -> String {
     )
 }
 
-/// As `%e` writes it: at least two digits of exponent.
+/// Formats like `%e`, with at least two exponent digits.
 fn with_exponent(v: f64, digits: &str, exponent: i32) -> String {
     let (first, rest) = digits.split_at(1);
     let point = if rest.is_empty() { "" } else { "." };
@@ -50,8 +50,7 @@ fn with_exponent(v: f64, digits: &str, exponent: i32) -> String {
     format!("{}{first}{point}{rest}e{way}{:02}", sign(v), exponent.abs())
 }
 
-/// As `%g` writes it; without a precision, with as few digits as tell the number from all
-/// others (`%v`).
+/// Formats like `%g`. Without a precision, uses the fewest digits that round-trip, like `%v`.
 pub(crate) fn general(v: f64, precision: Option<usize>) -> String {
     if let Some(text) = special(v) {
         return text.into();
@@ -63,7 +62,7 @@ pub(crate) fn general(v: f64, precision: Option<usize>) -> String {
         some => some,
     };
     let decides = match precision {
-        // Whole digits that are there need no exponent.
+        // No exponent is needed if the digits cover the integer part.
         Some(p) if p > digits.len() && digits.len() as i32 > exponent => digits.len() as i32,
         Some(p) => p as i32,
         None => SHORTEST_DECIDES,
@@ -88,7 +87,7 @@ pub(crate) fn general(v: f64, precision: Option<usize>) -> String {
     out
 }
 
-/// A verb of `printf`, with what stands between it and the `%`.
+/// The flags, width and precision of a `printf` verb.
 #[derive(Default)]
 struct Verb {
     plus: bool,
@@ -128,7 +127,7 @@ impl Verb {
 
     fn float(&self, verb: char, v: f64) -> Option<String> {
         if !v.is_finite() {
-            // Not padded with zeros, and the sign of +Inf is written only if asked for.
+            // No zero padding, and +Inf gets its sign only on request.
             let text = if v > 0.0 && !self.plus { "Inf" } else { special(v)? };
             let text = if verb == 'v' && v > 0.0 { "+Inf" } else { text };
             return Some(Verb { zero: false, ..*self }.padded(text, true));
@@ -204,7 +203,7 @@ impl Verb {
     }
 }
 
-/// In quotes, as Go writes a string.
+/// Quotes a string as Go does.
 pub(crate) fn quoted(text: &str) -> String {
     let mut out = String::from("\"");
     for c in text.chars() {
@@ -223,7 +222,7 @@ pub(crate) fn quoted(text: &str) -> String {
     out + "\""
 }
 
-/// `printf` of a format and its values. What does not fit is said in the text.
+/// Implements Go's `printf`. Formatting errors appear in the output.
 pub(crate) fn printf(format: &str, values: &[Value]) -> String {
     let (mut out, mut rest, mut next) = (String::new(), format, 0);
     while let Some(at) = rest.find('%') {
@@ -286,7 +285,7 @@ fn flags<'a>(mut rest: &'a str, verb: &mut Verb) -> &'a str {
     }
 }
 
-/// Digits, or a `*` that takes a value.
+/// Parses a width or precision: digits, or a `*` that consumes an argument.
 fn number<'a>(
     rest: &'a str,
     values: &[Value],

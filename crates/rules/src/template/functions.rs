@@ -1,4 +1,4 @@
-//! The functions of Prometheus's templates; those of Go's are in `builtin.rs`.
+//! Prometheus's template functions. Go's built-ins are in `builtin.rs`.
 
 use super::exec::OUTPUT_MAX;
 use super::{Context, Value, builtin, general, query};
@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use synod_promql::pattern::unanchored;
 
-/// From these on, a number gets a prefix.
+/// Unit prefixes for the `humanize` functions.
 const LARGE: [&str; 8] = ["k", "M", "G", "T", "P", "E", "Z", "Y"];
 const BINARY: [&str; 8] = ["ki", "Mi", "Gi", "Ti", "Pi", "Ei", "Zi", "Yi"];
 const SMALL: [&str; 8] = ["m", "u", "n", "p", "f", "a", "z", "y"];
@@ -28,7 +28,7 @@ const MONTHS: [&str; 12] = [
 const WEEKDAYS: [&str; 7] =
     ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday"];
 
-/// All names, and how many arguments each takes at least and at most.
+/// Function names with their minimum and maximum argument counts.
 const FUNCTIONS: [(&str, usize, usize); 31] = [
     ("args", 0, usize::MAX),
     ("externalURL", 0, 0),
@@ -63,12 +63,12 @@ const FUNCTIONS: [(&str, usize, usize); 31] = [
     ("or", 1, usize::MAX),
 ];
 
-/// Whether a template may call that.
+/// Returns whether `name` is a template function.
 pub(crate) fn is_function(name: &str) -> bool {
     FUNCTIONS.iter().chain(&builtin::FUNCTIONS).any(|(known, ..)| *known == name)
 }
 
-/// The result of a function.
+/// Calls a template function.
 pub(crate) fn call(name: &str, args: Vec<Value>, context: &Context<'_>) -> Result<Value, String> {
     let of = FUNCTIONS.iter().chain(&builtin::FUNCTIONS).find(|(known, ..)| *known == name);
     let (_, least, most) = of.ok_or("not defined")?;
@@ -247,7 +247,7 @@ fn humanize_duration(v: f64) -> String {
     }
 }
 
-/// Seconds as Go prints a duration.
+/// Formats seconds as a Go duration.
 fn duration_text(v: f64) -> String {
     let (sign, size) = (if v < 0.0 { "-" } else { "" }, v.abs());
     let decimals = |v: f64| {
@@ -272,7 +272,7 @@ fn duration_text(v: f64) -> String {
     }
 }
 
-/// Unix ms of a time in seconds.
+/// Converts Unix seconds to ms.
 fn time_of(seconds: f64) -> Result<i64, String> {
     let ms = seconds * 1_000.0;
     if ms.is_finite() && ms.abs() < 1e17 {
@@ -282,10 +282,9 @@ fn time_of(seconds: f64) -> Result<i64, String> {
     }
 }
 
-/// Year, month from 1 and day from 1 of a day since 1970.
+/// Converts days since 1970 to a year and a 1-based month and day.
 fn date(days: i64) -> (i64, i64, i64) {
-    // Years are counted from March, so that the leap day is a year's last; 400 of them are
-    // an era of 146,097 days.
+    // Years start in March, so that the leap day comes last. An era is 400 years, or 146,097 days.
     let shifted = days + 719_468;
     let (era, day) = (shifted.div_euclid(146_097), shifted.rem_euclid(146_097));
     let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
@@ -296,7 +295,7 @@ fn date(days: i64) -> (i64, i64, i64) {
     (era * 400 + year + i64::from(month <= 2), month, of_month)
 }
 
-/// A time as Go prints it, in UTC.
+/// Formats a time as Go does, in UTC.
 pub(crate) fn time_text(ms: i64) -> String {
     let (year, month, day) = date(ms.div_euclid(86_400_000));
     let rest = ms.rem_euclid(86_400_000);
@@ -310,7 +309,7 @@ pub(crate) fn time_text(ms: i64) -> String {
     )
 }
 
-/// What a method of a time gives.
+/// Evaluates a method of Go's `time.Time`.
 pub(crate) fn time_part(ms: i64, name: &str) -> Option<Value> {
     let days = ms.div_euclid(86_400_000);
     let rest = ms.rem_euclid(86_400_000);
@@ -333,7 +332,8 @@ fn pattern(text: &str) -> Result<Regex, String> {
     unanchored(text).map_err(|e| format!("error parsing regexp: {e}"))
 }
 
-/// Bounded on the way: a pattern that matches everywhere multiplies a text.
+/// Replaces all matches. Checks the size as it goes, since a pattern that matches everywhere
+/// multiplies the text.
 fn replace_all(by: &str, with: &str, text: &str) -> Result<String, String> {
     let (mut out, mut from) = (String::new(), 0);
     for found in pattern(by)?.captures_iter(text) {
@@ -348,19 +348,19 @@ fn replace_all(by: &str, with: &str, text: &str) -> Result<String, String> {
     Ok(out + &text[from..])
 }
 
-/// One character for one, as Go has it.
+/// Converts to upper case one character to one, as Go does.
 fn upper(c: char) -> char {
     let mut all = c.to_uppercase();
     all.next().filter(|_| all.next().is_none()).unwrap_or(c)
 }
 
-/// See [`upper`].
+/// The lower-case counterpart of [`upper`].
 fn lower(c: char) -> char {
     let mut all = c.to_lowercase();
     all.next().filter(|_| all.next().is_none()).unwrap_or(c)
 }
 
-/// Each word with a capital at its beginning.
+/// Capitalizes each word.
 fn title(text: &str) -> String {
     let (mut out, mut inside) = (String::new(), false);
     for c in text.chars() {
@@ -369,7 +369,7 @@ fn title(text: &str) -> String {
         } else {
             out.push(upper(c));
         }
-        // The first letter of a word, also behind digits.
+        // A letter after leading digits still starts a word.
         inside = match c {
             '0'..='9' => inside,
             _ if c.is_ascii() => c.is_ascii_alphabetic() || c == '_',
@@ -379,7 +379,7 @@ fn title(text: &str) -> String {
     out
 }
 
-/// Of `host:port` and `[host]:port`.
+/// Splits `host:port` or `[host]:port`.
 fn host_and_port(text: &str) -> Option<(&str, &str)> {
     let (host, port) = text.rsplit_once(':')?;
     match host.strip_prefix('[') {

@@ -1,8 +1,8 @@
-//! A template's text to pieces: plain text, and the words of each action.
+//! The template lexer. Splits a template into plain text and tokenized actions.
 
 use super::TemplateError;
 
-/// A word of an action.
+/// A token in an action.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Token {
     /// `.`
@@ -11,7 +11,7 @@ pub(crate) enum Token {
     Field(String),
     /// `$name`, or `$`.
     Variable(String),
-    /// A function's name, a keyword, `true`, `nil`.
+    /// A function name, a keyword, or a literal such as `true` or `nil`.
     Word(String),
     Int(i64),
     Float(f64),
@@ -26,15 +26,15 @@ pub(crate) enum Token {
     Assign,
 }
 
-/// A word, and what its place tells.
+/// A token with its spacing.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Word {
     pub token: Token,
-    /// Nothing stands between it and the word before.
+    /// Whether it follows the previous token without whitespace.
     pub glued: bool,
 }
 
-/// What a template consists of.
+/// A run of plain text or an action.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Piece {
     Text(String),
@@ -45,7 +45,7 @@ fn is_space(c: char) -> bool {
     matches!(c, ' ' | '\t' | '\r' | '\n')
 }
 
-/// Splits a template.
+/// Splits a template into pieces.
 pub(crate) fn pieces(text: &str) -> Result<Vec<Piece>, TemplateError> {
     let (mut out, mut rest, mut trim) = (Vec::new(), text, false);
     loop {
@@ -89,7 +89,7 @@ fn fail(line: usize, why: impl Into<String>) -> TemplateError {
     TemplateError { line, why: why.into() }
 }
 
-/// What stands after the end of an action, if it ends here; and whether space after it goes.
+/// If the action ends here, returns the text after it and whether to trim its leading whitespace.
 fn closed(rest: &str) -> Option<(&str, bool)> {
     if let Some(after) = rest.strip_prefix("}}") {
         return Some((after, false));
@@ -185,8 +185,8 @@ fn quoted(rest: &str) -> Result<(Token, usize), String> {
     }
 }
 
-/// What stands for a character after a backslash, and its length. Bytes that are no
-/// character by themselves are not known here.
+/// Parses the escape after a backslash and returns its character and length. Raw bytes that are not
+/// characters are unsupported.
 fn escape(rest: &str) -> Result<(char, usize), String> {
     let bad = || "invalid escape in a string".to_owned();
     let c = rest.chars().next().ok_or("unterminated quoted string")?;

@@ -1,5 +1,5 @@
-//! The templates of labels and annotations: the part of Go's `text/template` that alerts
-//! use, with Prometheus's functions. What is read, run and written is bounded.
+//! Label and annotation templates: the subset of Go's `text/template` that alerts use, with
+//! Prometheus's functions. Input size, execution and output size are bounded.
 
 mod builtin;
 mod exec;
@@ -16,15 +16,15 @@ use synod_promql::{Labels, Query, Source};
 pub use format::exponential;
 pub(crate) use format::general;
 
-/// Bytes of a template, at most.
+/// Maximum template size, in bytes.
 const TEXT_MAX: usize = 64 << 10;
 
-/// Why a template cannot be read or expanded.
+/// An error from parsing or expanding a template.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TemplateError {
-    /// Line of the template, from 1.
+    /// The 1-based line in the template.
     pub line: usize,
-    /// Why.
+    /// The error message.
     pub why: String,
 }
 
@@ -36,14 +36,14 @@ impl fmt::Display for TemplateError {
 
 impl std::error::Error for TemplateError {}
 
-/// A template that was read.
+/// A parsed template.
 #[derive(Clone, Debug)]
 pub struct Template {
     tree: parse::Tree,
     text: String,
 }
 
-/// What a template may look at.
+/// The data available to a template.
 pub struct Context<'a> {
     /// `$labels`.
     pub labels: &'a Labels,
@@ -51,21 +51,21 @@ pub struct Context<'a> {
     pub value: f64,
     /// `$externalLabels`.
     pub external_labels: &'a Labels,
-    /// `$externalURL`: where this server's pages are.
+    /// `$externalURL`: the base URL of this server's UI.
     pub external_url: &'a str,
     /// The time of the evaluation, Unix ms.
     pub at: i64,
-    /// What `query` asks.
+    /// The data source for `query`.
     pub source: &'a dyn Source,
-    /// What such a query may take.
+    /// The limits for `query`.
     pub limits: synod_promql::Limits,
 }
 
-/// Variables that every template of an alert begins with.
+/// Variables predefined in every alert template.
 const VARIABLES: [&str; 4] = ["labels", "externalLabels", "externalURL", "value"];
 
 impl Template {
-    /// Reads a template.
+    /// Parses a template.
     pub fn new(text: &str) -> Result<Template, TemplateError> {
         if text.len() > TEXT_MAX {
             let why = format!("longer than {TEXT_MAX} bytes");
@@ -74,24 +74,24 @@ impl Template {
         Ok(Template { tree: parse::parse(text, &VARIABLES)?, text: text.to_owned() })
     }
 
-    /// A text that is no template: it stands for itself.
+    /// Creates a template that expands to `text` literally.
     pub(crate) fn plain(text: &str) -> Template {
         let body = vec![parse::Node::Text(text.to_owned())];
         Template { tree: parse::Tree { body, ..parse::Tree::default() }, text: text.to_owned() }
     }
 
-    /// As it was written.
+    /// Returns the source text.
     pub fn text(&self) -> &str {
         &self.text
     }
 
-    /// The text that it gives.
+    /// Expands the template.
     pub fn expand(&self, context: &Context<'_>) -> Result<String, TemplateError> {
         exec::expand(&self.tree, context)
     }
 }
 
-/// What a template works with.
+/// A template runtime value.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Value {
     Nil,
@@ -109,7 +109,7 @@ pub(crate) enum Value {
     Time(i64),
 }
 
-/// The dot at the beginning.
+/// The initial value of dot.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Data {
     labels: Labels,
@@ -119,7 +119,7 @@ pub(crate) struct Data {
 }
 
 impl Value {
-    /// What Go calls its type.
+    /// Returns the Go type name.
     pub fn type_name(&self) -> &'static str {
         match self {
             Value::Nil => "nil",
@@ -136,7 +136,7 @@ impl Value {
         }
     }
 
-    /// Whether `if` takes it as true.
+    /// Returns whether `if` treats the value as true.
     pub fn holds(&self) -> bool {
         match self {
             Value::Nil => false,
@@ -151,7 +151,7 @@ impl Value {
         }
     }
 
-    /// As an action writes it.
+    /// Formats the value as an action prints it.
     pub fn printed(&self) -> String {
         let pairs = |all: Vec<String>| format!("map[{}]", all.join(" "));
         match self {
@@ -175,7 +175,7 @@ impl Value {
     }
 }
 
-/// The samples that a query gives at a time.
+/// Runs an instant query and returns its samples.
 pub(crate) fn query(
     text: &str,
     at: i64,

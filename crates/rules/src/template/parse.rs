@@ -1,11 +1,11 @@
-//! The pieces of a template to a tree.
+//! The template parser.
 
 use super::TemplateError;
 use super::functions::is_function;
 use super::lex::{Piece, Token, Word, pieces};
 use std::collections::BTreeMap;
 
-/// How deep blocks and parentheses may nest.
+/// Maximum nesting of blocks and parentheses.
 const DEPTH_MAX: usize = 50;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -15,13 +15,13 @@ pub(crate) enum Node {
     If(Branch),
     Range(Branch),
     With(Branch),
-    /// The template of that name, with that as its dot.
+    /// A call to a named template, with the pipeline as its dot.
     Template(String, Option<Pipeline>),
     Break,
     Continue,
 }
 
-/// A condition and its two sides.
+/// A condition with its body and `else` branch.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Branch {
     pub pipeline: Pipeline,
@@ -29,12 +29,12 @@ pub(crate) struct Branch {
     pub otherwise: Vec<Node>,
 }
 
-/// Commands, each with what the one before it gave as its last argument.
+/// A chain of commands. Each receives the previous result as its last argument.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Pipeline {
-    /// Variables that get the result.
+    /// Variables that receive the result.
     pub variables: Vec<String>,
-    /// They are there already.
+    /// True for assignment (`=`), false for declaration (`:=`).
     pub assigns: bool,
     pub commands: Vec<Vec<Operand>>,
     pub line: usize,
@@ -55,7 +55,7 @@ pub(crate) enum Operand {
     Field(Box<Operand>, String),
 }
 
-/// A template and those that it defines.
+/// A template's body and the named templates that it defines.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tree {
     pub body: Vec<Node>,
@@ -67,20 +67,20 @@ struct Parser {
     named: BTreeMap<String, Vec<Node>>,
     /// Variables in scope.
     variables: Vec<String>,
-    /// Loops around.
+    /// Number of enclosing loops.
     loops: usize,
     depth: usize,
     line: usize,
 }
 
-/// How a list of nodes ends.
+/// The terminator of a node list.
 enum End {
     Closed,
     Else(Vec<Word>),
     Text,
 }
 
-/// Reads a template; `variables` are there from the beginning.
+/// Parses a template with `variables` predefined.
 pub(crate) fn parse(text: &str, variables: &[&str]) -> Result<Tree, TemplateError> {
     let pieces = pieces(text)?.into_iter();
     let variables = variables.iter().map(|v| (*v).to_owned()).collect();
@@ -152,7 +152,7 @@ impl Parser {
         if rest.is_empty() { Ok(()) } else { Err(self.fail(format!("unexpected words in {what}"))) }
     }
 
-    /// `if`, `with` and `range`, from behind the keyword to their end.
+    /// Parses `if`, `with` or `range`, from after the keyword to its `end`.
     fn branch(&mut self, words: &[Word], kind: &str) -> Result<Branch, TemplateError> {
         self.deeper()?;
         let scope = self.variables.len();
@@ -169,7 +169,7 @@ impl Parser {
                     (_, End::Else(_)) => return Err(self.fail("expected end; found {{else}}")),
                     (_, End::Text) => return Err(self.fail("unexpected EOF")),
                 },
-                // `else if` shares the end.
+                // `else if` shares the outer `end`.
                 Some(Token::Word(word)) if word == kind && kind != "range" => {
                     let inner = self.branch(&rest[1..], kind)?;
                     vec![if kind == "if" { Node::If(inner) } else { Node::With(inner) }]
@@ -189,7 +189,7 @@ impl Parser {
         }
     }
 
-    /// What stands within `define` or `block`; only `$` is known there.
+    /// Parses the body of `define` or `block`, where only `$` is in scope.
     fn body(&mut self) -> Result<Vec<Node>, TemplateError> {
         self.deeper()?;
         let outer = std::mem::take(&mut self.variables);
@@ -232,7 +232,7 @@ impl Parser {
         Ok(Node::Template(name, pipeline))
     }
 
-    /// A pipeline that takes all the words.
+    /// Parses a pipeline that must consume all tokens.
     fn whole(&mut self, words: &[Word], context: &str) -> Result<Pipeline, TemplateError> {
         let mut words: Words<'_> = words.iter().peekable();
         let pipeline = self.pipeline(&mut words, context)?;
@@ -287,12 +287,12 @@ impl Parser {
             }
             commands.push(command);
             let more = words.next_if(|w| w.token == Token::Pipe).is_some();
-            // Nothing behind a bar is taken, as in Go.
+            // A trailing pipe is accepted, as in Go.
             if !more || words.peek().is_none_or(|w| w.token == Token::Close) {
                 break;
             }
         }
-        // One that is assigned to but not there fails when it runs, as in Go.
+        // Assigning to an undeclared variable fails at run time, as in Go.
         self.variables.extend(variables.iter().cloned());
         self.depth -= 1;
         Ok(Pipeline { variables, assigns, commands, line })
@@ -306,7 +306,7 @@ impl Parser {
         let mut operands: Vec<Operand> = Vec::new();
         while let Some(word) = words.next_if(|w| !matches!(w.token, Token::Pipe | Token::Close)) {
             let field = matches!(word.token, Token::Field(_));
-            // `.a .b` are two, `.a.b` is one.
+            // `.a .b` is two operands, and `.a.b` is one.
             let apart = !word.glued || field || operands.is_empty();
             if !apart && !matches!(word.token, Token::Open) {
                 return Err(self.fail("space is missing between two operands"));

@@ -16,32 +16,32 @@ use serde_saphyr::Spanned;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_promql::{Labels, Node, parse};
 
-/// How often rules are evaluated where nothing is said, ms.
+/// The default evaluation interval, in ms.
 const INTERVAL: i64 = 60_000;
-/// Evaluations of one test, at most.
+/// Maximum number of evaluations per test.
 const STEPS_MAX: i64 = 1_000_000;
 
-/// A file of tests, checked.
+/// A validated test file.
 #[derive(Clone, Debug)]
 pub struct TestFile {
-    /// Patterns of rule files, relative ones by this file's folder.
+    /// Rule file globs. Relative paths start at this file's directory.
     pub rule_files: Vec<String>,
-    /// How often rules are evaluated, ms.
+    /// The evaluation interval, in ms.
     pub interval: i64,
-    /// The order of groups, where it matters.
+    /// Group names in evaluation order, where the order matters.
     pub order: Vec<String>,
-    /// Numbers are compared with a tolerance.
+    /// Whether to compare numbers with a tolerance.
     pub fuzzy: bool,
-    /// In their order.
+    /// The tests, in file order.
     pub tests: Vec<Test>,
 }
 
-/// One test: its series, and what rules and queries make of them.
+/// One test: input series and the expected alerts and query results.
 #[derive(Clone, Debug)]
 pub struct Test {
     /// Its name; may be empty.
     pub name: String,
-    /// Where it stands.
+    /// Its position in the file.
     pub place: Place,
     pub(crate) interval: i64,
     pub(crate) start: i64,
@@ -52,7 +52,7 @@ pub struct Test {
     pub(crate) external_url: String,
 }
 
-/// Which alerts of a name fire at a time.
+/// The alerts with a given name that should be firing at a given time.
 #[derive(Clone, Debug)]
 pub(crate) struct AlertTest {
     pub at: i64,
@@ -60,7 +60,7 @@ pub(crate) struct AlertTest {
     pub expected: Vec<(Labels, Labels)>,
 }
 
-/// What a query gives at a time.
+/// The expected result of a query at a given time.
 #[derive(Clone, Debug)]
 pub(crate) struct QueryTest {
     pub at: i64,
@@ -179,7 +179,7 @@ fn length(text: Option<&str>, default: i64) -> Result<i64, String> {
 }
 
 impl TestFile {
-    /// Reads a file of tests.
+    /// Parses a test file.
     pub fn parse(text: &str) -> Result<TestFile, FileError> {
         let raw: Option<RawFile> = yaml(text)?;
         let Some(raw) = raw else {

@@ -1,13 +1,13 @@
-//! The short form of samples in test files: `1+2x5 _x3 stale 7`.
+//! The expanding notation for samples in test files, such as `1+2x5 _x3 stale 7`.
 
 use crate::Observed;
 use std::sync::Arc;
 use synod_promql::{Histogram, Labels, STALE, parse_selector, read_histogram};
 
-/// Values of one series, at most.
+/// Maximum number of values per series.
 const VALUES_MAX: usize = 1_000_000;
 
-/// A series by its name and labels, as a selector writes it.
+/// Parses a series' name and labels, written as a selector.
 pub fn labels(text: &str) -> Result<Labels, String> {
     let text = text.trim();
     if text.is_empty() || text == "{}" {
@@ -20,7 +20,7 @@ pub fn labels(text: &str) -> Result<Labels, String> {
     Ok(Labels::new(matchers.iter().map(|m| (m.name.as_str(), m.value.as_str()))))
 }
 
-/// The values, one an interval; `None`: there is none.
+/// Parses a series' values, one per interval. `None` is a missing sample.
 pub fn values(text: &str) -> Result<Vec<Option<Observed>>, String> {
     let (mut out, mut rest) = (Vec::new(), text.trim_start());
     while !rest.is_empty() {
@@ -31,7 +31,7 @@ pub fn values(text: &str) -> Result<Vec<Option<Observed>>, String> {
     Ok(out)
 }
 
-/// A histogram, and nothing behind it.
+/// Parses a histogram with no trailing text.
 pub(crate) fn histogram(text: &str) -> Result<Histogram, String> {
     match read_histogram(text.trim()) {
         Ok((histogram, "")) => Ok(histogram),
@@ -40,7 +40,7 @@ pub(crate) fn histogram(text: &str) -> Result<Histogram, String> {
     }
 }
 
-/// Where an item ends: at a space that is not within a histogram.
+/// Returns the end of the first item: the first whitespace outside a histogram.
 fn end(text: &str) -> usize {
     let (mut at, mut inside) = (0, false);
     while let Some(c) = text[at..].chars().next() {
@@ -62,7 +62,7 @@ fn add(item: &str, out: &mut Vec<Option<Observed>>) -> Result<(), String> {
     }
     let number = |value| Some(Observed::Number(value));
     if let Some(rest) = item.strip_prefix('_') {
-        // A gap counts what is missing; the others, how often more.
+        // `_xN` is N missing samples, whereas other items have N + 1 values.
         let count = if rest.is_empty() { 1 } else { times(rest)? };
         return fill(out, count, |_| None);
     }
@@ -84,7 +84,7 @@ fn add(item: &str, out: &mut Vec<Option<Observed>>) -> Result<(), String> {
     })
 }
 
-/// `{{…}}`, `{{…}}x5` or `{{…}}+{{…}}x5`.
+/// Expands `{{…}}`, `{{…}}x5` or `{{…}}+{{…}}x5`.
 fn add_histograms(item: &str, out: &mut Vec<Option<Observed>>) -> Result<(), String> {
     let (mut next, rest) = read_histogram(item).map_err(|e| e.to_string())?;
     let (mut step, mut rest, subtract) = (None, rest, rest.starts_with('-'));
@@ -124,7 +124,7 @@ fn times(text: &str) -> Result<usize, String> {
     if count > VALUES_MAX { Err(format!("more than {VALUES_MAX} values")) } else { Ok(count) }
 }
 
-/// A number at the beginning, and what stands behind it.
+/// Parses a leading number and returns it with the remaining text.
 fn number(text: &str) -> Result<(f64, &str), String> {
     let signed = usize::from(text.starts_with(['+', '-']));
     let body = &text[signed..];

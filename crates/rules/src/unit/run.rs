@@ -1,4 +1,4 @@
-//! Running a test: all evaluations up to the last moment that is asked about.
+//! Runs a test by evaluating the rules up to its last `eval_time`.
 
 use super::store::MemoryStore;
 use super::{AlertTest, QueryTest, Test, TestFile};
@@ -10,17 +10,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use synod_promql::{Labels, Limits, Query, duration_text};
 
-/// Relative difference of numbers that are compared with a tolerance.
+/// Relative tolerance for fuzzy comparison.
 const TOLERANCE: f64 = 1e-6;
 
-/// What became of a test.
+/// A test's result.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Outcome {
-    /// What was not as expected; each may have several lines.
+    /// Failure messages, each possibly several lines long.
     pub failures: Vec<String>,
 }
 
-/// Runs one test of a file on rule files, each with its name.
+/// Runs one test against the given rule files, each paired with its name.
 pub fn run(file: &TestFile, test: &Test, rules: &[(String, RuleFile)]) -> Outcome {
     let store = MemoryStore::default();
     let mut failures = Vec::new();
@@ -55,7 +55,7 @@ pub fn run(file: &TestFile, test: &Test, rules: &[(String, RuleFile)]) -> Outcom
             group.eval(test.start + at, &store);
             for rule in group.rules.iter().filter(|r| r.health == Health::Bad) {
                 let (name, time) = (rule.spec.name(), duration_text(at));
-                // Once; it most likely fails at each time.
+                // Report it once, since it probably fails at every evaluation.
                 if told.insert((group.name.clone(), name.to_owned())) {
                     failures.push(format!("rule {name}, at {time}: {}", rule.error));
                 }
@@ -93,12 +93,12 @@ fn alerts(test: &AlertTest, groups: &[Group]) -> Option<String> {
     Some(difference(&format!("alert {} at {}", test.name, time(test.at)), expected, got))
 }
 
-/// As a duration; `duration_text` writes nothing for 0.
+/// Formats a duration, including 0, for which `duration_text` returns an empty string.
 fn time(ms: i64) -> String {
     if ms == 0 { "0s".into() } else { duration_text(ms) }
 }
 
-/// What is on one side only: `-` was expected, `+` was given.
+/// Formats a diff, in which `-` marks missing items and `+` unexpected ones.
 fn difference(title: &str, expected: Vec<String>, mut got: Vec<String>) -> String {
     let mut out = format!("{title}: {} expected, {} given", expected.len(), got.len());
     for one in expected {

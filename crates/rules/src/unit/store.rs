@@ -1,4 +1,4 @@
-//! The series of one test.
+//! In-memory series storage for one test.
 
 use crate::Observed;
 use crate::group::Store;
@@ -9,7 +9,7 @@ use synod_promql::{
     Histogram, HistogramSample, Labels, Matcher, NAME, Sample, Series, Source, all_take,
 };
 
-/// Series by their names, so that a selector looks at few.
+/// Series indexed by metric name, so that a selector scans only a few.
 #[derive(Default)]
 pub(crate) struct MemoryStore(RefCell<BTreeMap<String, BTreeMap<Labels, Series>>>);
 
@@ -44,7 +44,7 @@ impl Source for MemoryStore {
 }
 
 impl MemoryStore {
-    /// Takes a sample, unless its series has one that is as new; says whether it did.
+    /// Appends a sample if it is newer than the series' last one. Returns whether it was appended.
     pub fn put(&self, at: i64, labels: &Labels, observed: Observed) -> bool {
         let mut all = self.0.borrow_mut();
         let named = all.entry(labels.get(NAME).to_owned()).or_default();
