@@ -1,10 +1,9 @@
-//! Grafana's dashboards, from the lists here: `dashboards/*.json`.
+//! Generates the Grafana dashboards in `dashboards/*.json`.
 
 use serde_json::{Value, json};
 use std::path::Path;
 
-/// A panel: title, unit (Grafana's name), width of 24, and what it shows: a query and how
-/// its series are called.
+/// A panel: title, Grafana unit, width out of 24, and (query, legend) pairs.
 struct Panel {
     title: &'static str,
     unit: &'static str,
@@ -12,7 +11,6 @@ struct Panel {
     shows: &'static [(&'static str, &'static str)],
 }
 
-/// A dashboard.
 struct Dashboard {
     file: &'static str,
     title: &'static str,
@@ -29,7 +27,7 @@ const fn panel(
     Panel { title, unit, width, shows }
 }
 
-/// What every query selects: the nodes that the variables at the top name.
+/// Matchers for the dashboard variables, substituted for `ALL` in queries.
 const ALL: &str = "cluster=~\"$cluster\",node=~\"$node\"";
 
 const DASHBOARDS: &[Dashboard] = &[
@@ -564,7 +562,7 @@ const DASHBOARDS: &[Dashboard] = &[
     },
 ];
 
-/// Writes them; with `check`: says which are not as they should be.
+/// Writes the dashboards or, with `check`, fails if one is out of date.
 pub fn write(root: &Path, check: bool) -> Result<(), String> {
     let dir = root.join("dashboards");
     for dashboard in DASHBOARDS {
@@ -635,7 +633,7 @@ fn source() -> Value {
 }
 
 fn panel_json(panel: &Panel, number: usize, x: u32, y: u32) -> Value {
-    // A narrow panel is one figure, a wide one a picture over time.
+    // Narrow panels show a single value, and wide ones a time series.
     let kind = if panel.width <= 4 { "stat" } else { "timeseries" };
     let targets: Vec<Value> = panel
         .shows

@@ -1,5 +1,5 @@
-//! Which tests fit a change: the table in `docs/internals/testing.md` says so, and `cargo xtask test -p
-//! CRATE` runs what stands there.
+//! Selects the tests relevant to a crate. `cargo xtask test -p CRATE` runs those listed in the
+//! table in `docs/internals/testing.md`.
 
 use crate::levels;
 use crate::runner::{Runner, discover};
@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 const PAGE: &str = "docs/internals/testing.md";
-/// The table stands below this line.
+/// The table's header line.
 const BEGIN: &str = "| change in | tests of these crates | suites of real processes |";
 
 /// A row of the table.
@@ -36,7 +36,7 @@ fn read(root: &Path) -> Result<Vec<Row>, String> {
     Ok(rows(&page))
 }
 
-/// Each crate stands in one row, and what the rows name exists.
+/// Checks that each crate is in exactly one row and that all named crates and suites exist.
 pub fn check(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
     let rows = read(root)?;
     let folders = std::fs::read_dir(root.join("crates")).map_err(|e| format!("crates: {e}"))?;

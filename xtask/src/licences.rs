@@ -1,10 +1,9 @@
-//! The policy on licences: what every dependency may be used under.
+//! The licence policy for dependencies.
 
 use std::path::Path;
 use std::process::Command;
 
-/// Licences that ask for no more than their notice. A dependency must offer at
-/// least one way to be used under these alone.
+/// Licences that require only attribution. Every dependency must be usable under these alone.
 const ALLOWED: [&str; 11] = [
     "MIT",
     "Apache-2.0",
@@ -19,11 +18,10 @@ const ALLOWED: [&str; 11] = [
     "bzip2-1.0.6",
 ];
 
-/// The packages whose dependencies are looked at: the workspace, and what stands
-/// outside it.
+/// The manifests whose dependencies are checked: the workspace and packages outside it.
 const MANIFESTS: [&str; 3] = ["Cargo.toml", "benches/cores/Cargo.toml", "peers/rust/Cargo.toml"];
 
-/// Every dependency whose licence is not allowed.
+/// Reports every dependency whose licence is not allowed.
 pub fn check(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
     for manifest in MANIFESTS {
         let out = Command::new("cargo")
@@ -50,10 +48,10 @@ pub fn check(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether an SPDX expression leaves a way that is allowed. What cannot be read
-/// is not allowed.
+/// Returns whether allowed licences can satisfy an SPDX expression. An unparsable expression is
+/// rejected.
 fn is_allowed(expression: &str) -> bool {
-    // The old way to write OR.
+    // `/` is the legacy syntax for OR.
     let spaced = expression.replace('/', " OR ").replace('(', " ( ").replace(')', " ) ");
     let mut words = spaced.split_whitespace().peekable();
     any_of(&mut words) == Some(true) && words.next().is_none()
@@ -61,7 +59,7 @@ fn is_allowed(expression: &str) -> bool {
 
 type Words<'a> = std::iter::Peekable<std::str::SplitWhitespace<'a>>;
 
-/// One or more alternatives; `None` if it is no expression.
+/// Evaluates an OR expression. Returns `None` on a syntax error.
 fn any_of(words: &mut Words<'_>) -> Option<bool> {
     let mut allowed = all_of(words)?;
     while words.next_if_eq(&"OR").is_some() {
@@ -70,7 +68,7 @@ fn any_of(words: &mut Words<'_>) -> Option<bool> {
     Some(allowed)
 }
 
-/// What must all be kept to.
+/// Evaluates an AND expression.
 fn all_of(words: &mut Words<'_>) -> Option<bool> {
     let mut allowed = one(words)?;
     while words.next_if_eq(&"AND").is_some() {

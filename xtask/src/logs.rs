@@ -1,14 +1,14 @@
-//! Lines of the log: values are fields, whose names are in `docs/reference/logs.md`, and messages are
-//! constant.
+//! Lints log statements: messages must be constant, and values must be fields listed in
+//! `docs/reference/logs.md`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 const LEVELS: [&str; 5] = ["trace!(", "debug!(", "info!(", "warn!(", "error!("];
-/// The one message that is no constant: an event's own sentence.
+/// The only non-constant message allowed: an event's own description.
 const SENTENCE: &str = "\"{event}\"";
 
-/// The names that the page lists.
+/// Returns the documented field names.
 pub fn names(root: &Path) -> Result<BTreeSet<String>, String> {
     let page = root.join("docs/reference/logs.md");
     let text = std::fs::read_to_string(&page).map_err(|e| format!("{}: {e}", page.display()))?;
@@ -16,7 +16,7 @@ pub fn names(root: &Path) -> Result<BTreeSet<String>, String> {
     Ok(text.lines().filter_map(name).collect())
 }
 
-/// Checks the lines that a source file writes; notes the names that they use.
+/// Checks a source file's log statements and records the field names that they use.
 pub fn check(
     name: &str,
     text: &str,
@@ -27,7 +27,7 @@ pub fn check(
     if !name.starts_with("crates/") || name.contains("/tests/") {
         return;
     }
-    // Tests stand at a file's end.
+    // Skip the tests at the end of the file.
     let text = text.split("\n#[cfg(test)]\nmod ").next().unwrap_or_default();
     for (at, _) in text.match_indices("tracing::") {
         let rest = &text[at + "tracing::".len()..];
@@ -58,7 +58,7 @@ pub fn check(
     }
 }
 
-/// Names that are listed and not used.
+/// Reports documented fields that are not used.
 pub fn unused(names: &BTreeSet<String>, used: &BTreeSet<String>, found: &mut Vec<String>) {
     found.extend(
         names
@@ -67,13 +67,13 @@ pub fn unused(names: &BTreeSet<String>, used: &BTreeSet<String>, found: &mut Vec
     );
 }
 
-/// The name of `name = value`, `%name` and `?name`.
+/// Extracts the field name from `name = value`, `%name` or `?name`.
 fn field(argument: &str) -> &str {
     let name = argument.split_once('=').map_or(argument, |(name, _)| name);
     name.trim().trim_start_matches(['%', '?'])
 }
 
-/// What stands between commas up to the closing parenthesis.
+/// Splits macro arguments at top-level commas, up to the closing parenthesis.
 fn arguments(text: &str) -> Vec<&str> {
     let (mut all, mut from, mut depth) = (Vec::new(), 0, 0);
     let (mut quoted, mut escaped) = (false, false);

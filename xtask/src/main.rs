@@ -111,18 +111,19 @@ fn main() -> ExitCode {
     }
 }
 
-/// The workspace's folder.
+/// Returns the workspace root.
 pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap_or(Path::new(".")).to_owned()
 }
 
-/// Runs a program and says what failed.
+/// Runs a program and returns a descriptive error if it fails.
 pub fn run(dir: &Path, program: &str, args: &[&str]) -> Result<(), String> {
     run_with(dir, program, args, &[])
 }
 
-/// Leaves out what `cargo xtask` says about xtask itself: a build script that watches it
-/// would run again, and all above it, whenever Cargo is called this way and then directly.
+/// Removes the Cargo variables that describe xtask itself. Otherwise a build script that watches
+/// them would rerun, rebuilding its dependents, whenever you alternate between `cargo xtask` and
+/// plain Cargo.
 fn forget_xtask(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
         let about_xtask = ["CARGO_PKG_", "CARGO_MANIFEST_"];

@@ -1,12 +1,11 @@
-//! The code that is generated from `.proto` files stands in the repository, so that a build
-//! needs no compiler for them.
+//! Generates code from the `.proto` files. It is checked in, so builds need no protobuf compiler.
 
 use crate::run;
 use std::path::Path;
 
 const HOME: &str = "crates/etcd-proto";
 
-/// Writes it anew, and what it was made from.
+/// Regenerates the code and records the checksums of its sources.
 pub fn write(root: &Path) -> Result<(), String> {
     let manifest = format!("{HOME}/generate/Cargo.toml");
     let args = ["run", "--quiet", "--locked", "--manifest-path", &manifest, "--target-dir"];
@@ -15,7 +14,7 @@ pub fn write(root: &Path) -> Result<(), String> {
     std::fs::write(&path, sources(root)?).map_err(|e| format!("{}: {e}", path.display()))
 }
 
-/// Whether it was made from the files as they are.
+/// Checks that the generated code matches the current `.proto` files.
 pub fn check(root: &Path) -> Result<(), String> {
     let made = std::fs::read_to_string(root.join(HOME).join("src/generated/SOURCES"));
     match made.is_ok_and(|made| sources(root).is_ok_and(|now| now == made)) {
@@ -24,13 +23,13 @@ pub fn check(root: &Path) -> Result<(), String> {
     }
 }
 
-/// A line for each file: a checksum and its name.
+/// Returns one line per file, with its checksum and name.
 fn sources(root: &Path) -> Result<String, String> {
     let dir = root.join(HOME).join("proto");
     let mut lines = Vec::new();
     for entry in std::fs::read_dir(&dir).map_err(|e| format!("{}: {e}", dir.display()))?.flatten() {
         let text = std::fs::read(entry.path()).map_err(|e| e.to_string())?;
-        // FNV-1a: it has to tell a change, and nothing else.
+        // FNV-1a is enough to detect changes.
         let hash = text.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
             (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
         });

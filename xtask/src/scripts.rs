@@ -1,5 +1,5 @@
-//! What is not Rust: the console's pages and some Python programs, looked over by their usual
-//! linters and type checkers. These are fetched into `target/lint`, each in one version.
+//! Lints and type-checks the non-Rust code: the console's pages and the Python scripts. Pinned tool
+//! versions are installed into `target/lint`.
 
 use crate::run;
 use std::path::Path;
@@ -25,8 +25,8 @@ const PROGRAMS: [&str; 14] = [
     "xtask/tests/manual",
 ];
 
-/// Writes the package's messages and its blocking client; with `--check` it says whether they are
-/// current.
+/// Python arguments that generate the package's messages and blocking client. With `--check`, they
+/// verify that both are current.
 const GENERATE: [&str; 3] = ["-B", "-m", "generate"];
 
 /// `cargo xtask python`.
@@ -34,7 +34,7 @@ pub fn generate(root: &Path) -> Result<(), String> {
     run(&root.join("python"), "python3", &GENERATE)
 }
 
-/// Checks all of them.
+/// Runs all linters and type checkers.
 pub fn check(root: &Path) -> Result<(), String> {
     let tools = root.join("target/lint");
     std::fs::create_dir_all(&tools).map_err(|e| format!("{}: {e}", tools.display()))?;
@@ -47,7 +47,7 @@ pub fn check(root: &Path) -> Result<(), String> {
     let of_pages = |name: &str| pages.join("node_modules/.bin").join(name).display().to_string();
     let strict = "--noEmit --allowJs --checkJs --strict --noUncheckedIndexedAccess --target es2022 \
                   --module es2022 --moduleResolution bundler --lib es2022,dom,dom.iterable";
-    // All other pages are imported by this one.
+    // This module imports all other pages.
     run(
         root,
         &of_pages("tsc"),
@@ -66,7 +66,7 @@ pub fn check(root: &Path) -> Result<(), String> {
     for program in PROGRAMS {
         run(root, &of_python("mypy"), &["--strict", "--ignore-missing-imports", program])?;
     }
-    // The package and what belongs to it have stricter rules, in `python/pyproject.toml`.
+    // The Python package has stricter rules, in `python/pyproject.toml`.
     let package = root.join("python");
     run(&package, "python3", &[&GENERATE[..], &["--check"]].concat())?;
     run(&package, &of_python("ruff"), &["format", "--check", "--quiet", "--no-cache"])?;

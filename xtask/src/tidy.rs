@@ -1,12 +1,12 @@
-//! What a compiler does not check: the layers, calls that the pure layers must
-//! not make, the map, lines of the log, links, and sizes that may only shrink.
+//! Checks beyond the compiler: crate layering, banned calls in pure crates,
+//! `ARCHITECTURE.md`, log statements, links and size limits.
 
 use crate::logs;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Layer of each crate, and the crates of its own layer that it may see.
+/// Each crate's layer, and the crates in the same layer that it may depend on.
 const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-base", 0, &[]),
     ("synod-consensus", 1, &[]),
@@ -57,7 +57,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("xtask", 6, &[]),
 ];
 
-/// Crates without clock, entropy, socket, file or thread.
+/// Crates that use no clock, entropy, socket, file or thread.
 pub const PURE: &[&str] = &[
     "base",
     "consensus",
@@ -78,7 +78,7 @@ pub const PURE: &[&str] = &[
     "mapreduce",
 ];
 
-/// What a pure crate must not name, and why.
+/// Names banned in pure crates, with the reasons.
 const BANNED: [(&str, &str); 10] = [
     ("std::time", "time comes in as a Tick"),
     ("Instant::now", "time comes in as a Tick"),
@@ -92,11 +92,11 @@ const BANNED: [(&str, &str); 10] = [
     ("getrandom", "randomness is seeded: synod_base::Rng"),
 ];
 
-/// Lines of a source file and of a function beyond which it must be split.
+/// Maximum line counts of a source file and a function.
 const FILE_LINES_MAX: usize = 700;
 const FUNCTION_LINES_MAX: usize = 90;
 
-/// Checks everything; the error lists every finding.
+/// Runs all checks. The error lists every finding.
 pub fn run(root: &Path) -> Result<(), String> {
     let mut found = Vec::new();
     layers(root, &mut found)?;
@@ -138,7 +138,7 @@ fn walk(dir: &Path, files: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
         if path.ends_with("target") || path.ends_with("generated") {
-            // What stands outside the workspace may have been built in its place.
+            // Skip generated code, and the build output of packages outside the workspace.
         } else if path.is_dir() {
             walk(&path, files);
         } else if path.extension().is_some_and(|e| e == "rs") {
@@ -208,13 +208,13 @@ fn shared_build(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
 
 fn banned(name: &str, text: &str, found: &mut Vec<String>) {
     let pure = PURE.iter().any(|p| name.starts_with(&format!("crates/{p}/src")));
-    // The conformance suite is a test that stores outside the crate run too.
+    // The conformance suite is test code that stores outside the crate also run.
     if !pure || name.ends_with("conformance.rs") {
         return;
     }
     let lines: Vec<&str> = text.lines().collect();
     for (number, line) in lines.iter().enumerate() {
-        // What follows an inline module of tests is a part of it; `mod tests;` is but a line.
+        // Stop at an inline test module, but not at a `mod tests;` declaration.
         let next = lines.get(number + 1).is_some_and(|next| next.trim_end().ends_with('{'));
         if line.trim_start().starts_with("#[cfg(test)]") && next {
             break;
@@ -234,7 +234,7 @@ fn sizes(name: &str, text: &str, found: &mut Vec<String>) {
         found
             .push(format!("{name}: {lines} lines (at most {FILE_LINES_MAX}): split it by concern"));
     }
-    // rustfmt closes a function on its own line, indented as it began.
+    // rustfmt puts a function's closing brace on its own line, at the function's indentation.
     let mut open: Option<(usize, usize, String)> = None;
     for (number, line) in text.lines().enumerate() {
         let indent = line.len() - line.trim_start().len();
@@ -266,7 +266,7 @@ fn is_function(code: &str) -> bool {
     ["fn ", "async fn ", "const fn "].iter().any(|words| code.starts_with(words))
 }
 
-/// Every path that the map names exists, and every crate is on the map.
+/// Checks that every path in `ARCHITECTURE.md` exists and that every crate is listed there.
 fn map(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
     let text = std::fs::read_to_string(root.join("ARCHITECTURE.md"))
         .map_err(|e| format!("ARCHITECTURE.md: {e}"))?;
@@ -290,8 +290,7 @@ fn map(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
     Ok(())
 }
 
-/// What the page of known traps says to look for each of them is there: a test, a planted bug
-/// or a transcript.
+/// Checks that every test, planted bug and transcript named on the known-traps page exists.
 fn traps(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
     let page = "docs/internals/known-traps.md";
     let text = std::fs::read_to_string(root.join(page)).map_err(|e| format!("{page}: {e}"))?;

@@ -1,13 +1,13 @@
-//! The cores by themselves, beside others' crates: the package `benches/cores`.
+//! Benchmarks the consensus cores in isolation against other crates, using `benches/cores`.
 
 use super::{machine, write_part};
 use crate::peers;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// `cargo xtask bench cores [--full] [--ms MS]`, or with `--elections` how long those take.
+/// Runs `cargo xtask bench cores [--full] [--ms MS]`. With `--elections`, measures election times.
 pub fn cores(root: &Path, args: &[&str]) -> Result<(), String> {
-    // The build script of the crate raft calls a protoc.
+    // The `raft` crate's build script needs protoc.
     let protox = peers::protox(&peers::dir(root))?;
     let out = Command::new("cargo")
         .args(["run", "--release", "--locked", "--manifest-path", "benches/cores/Cargo.toml"])

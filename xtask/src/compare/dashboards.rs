@@ -1,4 +1,4 @@
-//! Dashboards' queries beside Prometheus: the example `dashboards` of `synod-door-prom`.
+//! Compares dashboard queries with Prometheus, using the `dashboards` example of `synod-door-prom`.
 
 use super::{machine, write_part};
 use crate::peers;

@@ -1,4 +1,4 @@
-//! Programs that stay up, beside Docker Swarm with HAProxy: what clients notice of updates and faults.
+//! Compares services with Docker Swarm and HAProxy: the client impact of updates and failures.
 
 use super::servers::fresh_dir;
 use super::{build, machine, write_part};
@@ -8,7 +8,7 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// What starts both sides, and asks them.
+/// The script that starts either side and sends it requests.
 const SCRIPT: &str = include_str!("deploys.py");
 const SCENARIOS: [(&str, &str); 6] = [
     ("first answer", "from the command to the first answer"),
@@ -19,7 +19,7 @@ const SCENARIOS: [(&str, &str); 6] = [
     ("a minute without quorum", "a minute without a quorum"),
 ];
 
-/// Runs one side in a network of its own.
+/// Runs one side in its own network namespace.
 fn run(
     root: &Path,
     kind: &str,
@@ -28,7 +28,7 @@ fn run(
 ) -> Result<Value, String> {
     let folder = fresh_dir(root, kind)?;
     let mut script = Command::new("unshare");
-    // What is mounted there goes with the last process.
+    // Mounts in the namespace disappear with its last process.
     script
         .args(["--net", "--mount", "/usr/bin/python3", "-c", SCRIPT, kind])
         .arg(&folder)
@@ -42,7 +42,7 @@ fn run(
     serde_json::from_slice(&done.stdout).map_err(|e| format!("{kind}: no result: {e}"))
 }
 
-/// An image without files: all that its program needs is mounted.
+/// Builds an empty image. Everything that its program needs is mounted.
 fn image(root: &Path) -> Result<PathBuf, String> {
     let folder = fresh_dir(root, "image")?;
     let path = root.join("target/image.tar");

@@ -1,4 +1,4 @@
-//! Synod beside etcd.
+//! Compares Synod with etcd.
 
 use super::servers::Side;
 use super::{Sample, bench, build, gap, load, machine, mean, ratio, seconds, write_part};
@@ -6,7 +6,7 @@ use crate::peers;
 use std::fmt::Write;
 use std::path::Path;
 
-/// One row: nodes, name, arguments of `synod bench`, and the bar for the ratio.
+/// A table row: node count, name, `synod bench` arguments and target ratio.
 struct Row {
     nodes: usize,
     name: &'static str,
@@ -37,7 +37,7 @@ const ROWS: [Row; 10] = [
     Row { nodes: 1, name: "get, one node", args: &["get"], bar: 1.0 },
 ];
 
-/// Kills of the leader a side.
+/// Number of leader kills per side.
 const KILLS: usize = 5;
 
 /// `cargo xtask compare etcd [--seconds S]`.
@@ -89,7 +89,7 @@ fn table_row(row: &Row, samples: &[Vec<Sample>; 2]) -> String {
     )
 }
 
-/// One node's reads beside a server on tonic that does nothing, interleaved.
+/// Compares single-node reads with a no-op tonic server, interleaved.
 fn nothing(root: &Path, synod: &Path, seconds: &str) -> Result<String, String> {
     let sides = [Side::Synod(synod.to_owned(), "raft"), Side::Nothing(synod.to_owned())];
     let mut rates: [Vec<f64>; 2] = [Vec::new(), Vec::new()];
@@ -108,7 +108,7 @@ fn nothing(root: &Path, synod: &Path, seconds: &str) -> Result<String, String> {
     Ok(line)
 }
 
-/// A million keys on one node: memory, and the time to be ready again.
+/// Measures memory and restart time with a million keys on one node.
 fn keys(root: &Path, synod: &Path, sides: &[Side; 2]) -> Result<String, String> {
     let mut text = String::from(
         "\nA million keys of 256 bytes on one node, written once in order; then `kill -9` and a start. Memory \
@@ -129,7 +129,7 @@ fn keys(root: &Path, synod: &Path, sides: &[Side; 2]) -> Result<String, String> 
     Ok(text)
 }
 
-/// One node's rates with few keys and with many, each chosen by chance.
+/// Measures single-node throughput with random access to few and to many keys.
 fn many(root: &Path, synod: &Path, seconds: &str) -> Result<String, String> {
     let mut text = String::from(
         "\nSynod alone, one node, 64 clients that choose each key by chance (bar: the same rates within 15 %):\n\n\
@@ -139,7 +139,7 @@ fn many(root: &Path, synod: &Path, seconds: &str) -> Result<String, String> {
         let servers = Side::Synod(synod.to_owned(), "raft").start(root, 1)?;
         let (all, batches) = (keys.to_string(), (keys / 100).to_string());
         bench(synod, &["batch", "--fill", "--clients", "16", "--keys", &batches], 1)?;
-        // Until the store has merged what was written.
+        // Wait until the store has finished compacting.
         let mut before = -1.0;
         while servers.cpu() - std::mem::replace(&mut before, servers.cpu()) > 0.1 {
             std::thread::sleep(std::time::Duration::from_secs(1));

@@ -1,15 +1,15 @@
-//! What a cluster costs that nobody asks for anything: itself, its monitoring, and sessions.
+//! Measures the cost of an idle cluster, its monitoring, and idle sessions.
 
 use super::servers::Side;
 use super::{bench, build, machine, write_part};
 use std::path::Path;
 use std::time::Duration;
 
-/// Until leaders are chosen, allocators at rest, and the first minute of series in memory.
+/// Time for leaders to be elected, allocators to settle, and the first minute of series to fill.
 const SETTLED: Duration = Duration::from_secs(45);
 const WATCHED: Duration = Duration::from_secs(60);
 
-/// CPU of all nodes in percent of one core, and their memory in MiB, without mapped files.
+/// CPU (percent of one core) and memory (MiB, excluding mapped files) of all nodes.
 struct Cost {
     cpu: f64,
     mib: f64,

@@ -1,4 +1,4 @@
-//! Synod's locks beside ZooKeeper's.
+//! Compares Synod's locks with ZooKeeper's.
 
 use super::servers::{Side, endpoints};
 use super::zookeeper::{Ensemble, WARM_UP, answer, counted, zookeepers};
@@ -8,17 +8,17 @@ use std::path::Path;
 use std::process::Command;
 
 const CLIENTS: &str = "64";
-/// The clients, in Python. Another process: the figures are of its kind.
+/// The Python clients. They run in a separate process, so the results reflect Python's overhead.
 const SCRIPT: &str = include_str!("locks.py");
 
-/// What asks: our load tool for both, or Python for both.
+/// The load generator, which is the same for both sides.
 #[derive(Clone, Copy, PartialEq)]
 enum Tool {
     Bench,
     Python,
 }
 
-/// What the loads run with.
+/// Settings shared by all runs.
 struct With<'a> {
     root: &'a Path,
     synod: &'a Path,
@@ -85,7 +85,7 @@ fn ours(with: &With, tool: Tool, names: &str) -> Result<Sample, String> {
     counted(
         |seconds| match tool {
             Tool::Python => python(with, "synod", &endpoints(3), names, seconds),
-            // 22 for each of the three: one for each client.
+            // 22 connections to each of three nodes give every client its own.
             Tool::Bench => {
                 let load = ["fenced-lock", "--keys", names, "--clients", CLIENTS];
                 let how = ["--connections", "22", "--warmup", "0", "--seconds", seconds];

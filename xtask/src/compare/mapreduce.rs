@@ -1,4 +1,4 @@
-//! MapReduce on one machine beside `sort`, mrjob's local runner and PySpark.
+//! Compares single-machine MapReduce with `sort`, mrjob's local runner and PySpark.
 
 use super::servers::fresh_dir;
 use super::{build, machine, write_part};
@@ -10,25 +10,25 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-/// Records of the sort: ten random letters, a tab, and text.
+/// Size of a sort record: ten random letters, a tab, and text.
 const RECORD: usize = 100;
 const KEY: usize = 10;
-/// Words that texts are made of, the first most often.
+/// Vocabulary size. Lower-numbered words are more frequent.
 const WORDS: u64 = 50_000;
-/// Text that is written again and again, bytes.
+/// Size of the repeated text block, in bytes.
 const BLOCK: usize = 16 << 20;
-/// What each side may sort in, MiB: Synod uses a quarter of a task's memory, for two tasks.
+/// Sort buffer per side, in MiB. Synod uses a quarter of a task's memory and runs two tasks.
 const SORT_MIB: u64 = 512;
 const TASK_MEMORY: &str = "1GiB";
 
-/// mrjob gets no more: it needs half an hour for a GiB.
+/// Input limit for mrjob, which needs half an hour per GiB.
 const MRJOB_MIB: u64 = 64;
 
-/// Counts in a table of its own, as one writes it in a shell.
+/// An awk mapper that counts in its own table, as a shell user would write it.
 pub(super) const COUNT: &str =
     "{ for (i = 1; i <= NF; i++) n[$i]++ } END { for (w in n) print w \"\\t\" n[w] }";
 pub(super) const SUM: &str = "{ n[$1] += $2 } END { for (w in n) print w \"\\t\" n[w] }";
-/// As its documentation begins.
+/// The first example in mrjob's documentation.
 const MRJOB: &str = "from mrjob.job import MRJob
 class Words(MRJob):
     def mapper(self, _, line):
@@ -41,7 +41,7 @@ class Words(MRJob):
 if __name__ == '__main__':
     Words.run()
 ";
-/// As its documentation begins, but for the tab.
+/// The first example in Spark's documentation, with tab-separated output.
 const SPARK: &str = "import sys
 from operator import add
 from pyspark import SparkContext
@@ -50,7 +50,7 @@ counts = lines.flatMap(lambda line: line.split(' ')).map(lambda word: (word, 1))
 counts.map(lambda pair: '%s\\t%d' % pair).saveAsTextFile(sys.argv[2])
 ";
 
-/// Numbers that look random and are the same each time.
+/// A deterministic xorshift generator.
 struct Numbers(u64);
 
 impl Numbers {
@@ -66,13 +66,13 @@ pub(super) fn failed(path: &Path) -> impl Fn(std::io::Error) -> String {
     move |e| format!("{}: {e}", path.display())
 }
 
-/// Text in lines of twelve words.
+/// Generates text with twelve words per line.
 fn text(bytes: usize) -> Vec<u8> {
     let (mut numbers, mut text) = (Numbers(7), String::new());
     while text.len() < bytes {
         for at in 0..12 {
             let number = numbers.next();
-            // Half of the words are of the first in a thousand, half of these of their first.
+            // Shrink the vocabulary by a random power of two to get a skewed distribution.
             let most = WORDS >> (number % 16);
             let end = if at == 11 { '\n' } else { ' ' };
             let _ = write!(text, "w{}{end}", (number >> 8) % most.max(1));
@@ -81,7 +81,7 @@ fn text(bytes: usize) -> Vec<u8> {
     text.into_bytes()
 }
 
-/// Writes the same text until there are so many bytes.
+/// Writes a file of about `bytes` bytes by repeating one text block.
 pub(super) fn write_text(path: &Path, bytes: u64) -> Result<(), String> {
     let text = text(BLOCK);
     let mut file = File::create(path).map_err(failed(path))?;
@@ -114,7 +114,7 @@ fn write_records(path: &Path, mib: u64) -> Result<(), String> {
     file.flush().map_err(failed(path))
 }
 
-/// Seconds that a command takes.
+/// Runs a command and returns its duration in seconds.
 fn time(command: &mut Command) -> Result<f64, String> {
     let begun = Instant::now();
     let done = command.stdin(Stdio::null()).output().map_err(|e| format!("{command:?}: {e}"))?;
@@ -126,7 +126,7 @@ fn time(command: &mut Command) -> Result<f64, String> {
     }
 }
 
-/// What is compared, where.
+/// The programs under comparison and their working directory.
 struct Sides {
     synod: PathBuf,
     peers: PathBuf,
@@ -134,7 +134,7 @@ struct Sides {
 }
 
 impl Sides {
-    /// A job of ours over a file.
+    /// Times a Synod job over a file.
     fn synod(&self, input: &str, more: &str) -> Result<f64, String> {
         let (job, out) = (self.dir.join("job.toml"), self.dir.join("out"));
         let _ = std::fs::remove_dir_all(&out);
@@ -161,7 +161,7 @@ impl Sides {
     }
 }
 
-/// What submits a job to Spark, but for the job.
+/// Returns a `spark-submit` command without the job arguments.
 pub(super) fn spark(peers: &Path, master: &str) -> Command {
     let bin = peers.join("spark/bin");
     let mut submit = Command::new(bin.join("spark-submit"));
@@ -170,7 +170,7 @@ pub(super) fn spark(peers: &Path, master: &str) -> Command {
     submit
 }
 
-/// The counts that a side has written, in one order.
+/// Reads a side's word counts, sorted.
 pub(super) fn counts(folder: &Path) -> Result<Vec<String>, String> {
     let mut all = Vec::new();
     for entry in std::fs::read_dir(folder).map_err(failed(folder))?.flatten() {
@@ -188,7 +188,7 @@ fn mean(all: &[f64]) -> f64 {
     all.iter().sum::<f64>() / all.len() as f64
 }
 
-/// A row of the table: our times and theirs.
+/// Formats a table row from Synod's and the peer's times.
 fn row(what: &str, mib: u64, peer: &str, ours: &[f64], theirs: &[f64], bar: f64) -> String {
     let ratios: Vec<f64> = ours.iter().flat_map(|a| theirs.iter().map(move |b| a / b)).collect();
     let (low, high) = ratios.iter().fold((f64::MAX, 0f64), |(l, h), r| (l.min(*r), h.max(*r)));

@@ -1,5 +1,5 @@
-//! Measurements side by side in one run, interleaved, at equal durability. The
-//! tables go to the pages under `docs/`.
+//! Comparative benchmarks, interleaved in one run at equal durability. The result tables are
+//! written to pages under `docs/`.
 
 mod cores;
 mod dashboards;
@@ -43,7 +43,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// What one run of `synod bench` saw.
+/// The result of one `synod bench` run.
 struct Sample {
     per_second: f64,
     p99_ms: f64,
@@ -54,7 +54,7 @@ fn mean(samples: &[Sample], of: fn(&Sample) -> f64) -> f64 {
     samples.iter().map(of).sum::<f64>() / samples.len() as f64
 }
 
-/// Of two sides' rates, with the spread of all pairs of their runs.
+/// Formats the throughput ratio of two sides, with its range over all pairs of runs.
 fn ratio(own: &[Sample], peer: &[Sample]) -> String {
     let pairs = own.iter().flat_map(|a| peer.iter().map(|b| a.per_second / b.per_second));
     let (low, high) = pairs.fold((f64::MAX, 0f64), |(low, high), r| (low.min(r), high.max(r)));
@@ -62,7 +62,7 @@ fn ratio(own: &[Sample], peer: &[Sample]) -> String {
     format!("**{:.2}** ({low:.2} to {high:.2})", rate(own) / rate(peer))
 }
 
-/// `--seconds S`, if given.
+/// Parses the optional `--seconds S` argument.
 fn seconds<'a>(args: &[&'a str]) -> Result<&'a str, String> {
     match args {
         ["--seconds", s] => Ok(s),
@@ -71,7 +71,7 @@ fn seconds<'a>(args: &[&'a str]) -> Result<&'a str, String> {
     }
 }
 
-/// Names a program that is built already: building one takes half an hour.
+/// Environment variable that names a prebuilt binary, since a build takes half an hour.
 const PROGRAM: &str = "SYNOD_PROGRAM";
 
 fn build(root: &Path) -> Result<std::path::PathBuf, String> {
@@ -102,7 +102,7 @@ fn bench(synod: &Path, args: &[&str], nodes: usize) -> Result<serde_json::Value,
     line.ok_or_else(|| format!("{args:?}: {}", String::from_utf8_lossy(&out.stderr)))
 }
 
-/// One run; the servers have been warmed up by one before it.
+/// Measures one run after a warm-up run.
 fn load(
     synod: &Path,
     args: &[&str],
@@ -112,8 +112,8 @@ fn load(
 ) -> Result<Sample, String> {
     bench(synod, &[args, &["--seconds", "1"]].concat(), nodes)?;
     let before = servers.cpu();
-    // What is not counted must not be in the CPU time either (the keys that a read load
-    // writes first still are, on all sides alike).
+    // Disable the built-in warm-up so that it does not add to the CPU time. The keys that a read
+    // load writes first still count, equally on all sides.
     let warm: &[&str] = if args == ["watch"] { &[] } else { &["--warmup", "0"] };
     let line = bench(synod, &[args, &["--seconds", seconds], warm].concat(), nodes)?;
     let number = |name: &str| line[name].as_f64().unwrap_or(0.0);
@@ -125,7 +125,7 @@ fn load(
     })
 }
 
-/// The longest time without a write around a `kill -9` of the leader, in ms.
+/// Measures the longest gap between writes around a `kill -9` of the leader, in ms.
 fn gap(synod: &Path, servers: &mut Servers) -> Result<f64, String> {
     let child = Command::new(synod)
         .args(["bench", "failover", "--seconds", "4", "--output", "json", "--endpoints"])
@@ -142,7 +142,7 @@ fn gap(synod: &Path, servers: &mut Servers) -> Result<f64, String> {
     line["longest_gap_ms"].as_f64().ok_or_else(|| "bench failover told no gap".into())
 }
 
-/// Machine, system and what was measured.
+/// Describes the hardware, kernel and Synod version.
 fn machine() -> String {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let (cpu, memory) = (read("/proc/cpuinfo"), read("/proc/meminfo"));
@@ -163,7 +163,7 @@ fn machine() -> String {
     )
 }
 
-/// Puts `text` between the marks of `name` on a page.
+/// Replaces the text between the `name` markers on a page.
 fn write_part(path: &Path, name: &str, text: &str) -> Result<(), String> {
     let (begin, end) = (format!("<!-- {name}: begin -->"), format!("<!-- {name}: end -->"));
     let old = std::fs::read_to_string(path).map_err(|e| format!("{}: {e}", path.display()))?;

@@ -1,5 +1,6 @@
-//! Objects beside MinIO, on one node and on four, with all data on the same disk and synced before
-//! they are acknowledged; listings of a million; and what the journal notices of large objects.
+//! Compares object storage with MinIO on one and four nodes, with all data on one disk and synced
+//! before acknowledgement. Also measures listing a million objects, and the effect of large objects
+//! on journal latency.
 
 use super::servers::{Running, cpu_of, free, fresh_dir, page, spawn, status_kib, until};
 use super::{build, machine, write_part};
@@ -13,13 +14,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Key pair of both sides.
+/// Credentials for both sides.
 const PAIR: [(&str, &str); 2] =
     [("AWS_ACCESS_KEY_ID", "comparison"), ("AWS_SECRET_ACCESS_KEY", "of-two-stores")];
-/// What four nodes of MinIO keep of an object by default.
+/// MinIO's default erasure coding on four nodes: data and parity shards.
 const EQUAL_PARTS: &str = "2+2";
 const SECONDS: &str = "5";
-/// Name, operation, bytes, clients, objects, and how many times MinIO's rate is the target.
+/// Name, operation, object size, clients, object count, and target multiple of MinIO's rate.
 const LOADS: [(&str, &str, &str, &str, &str, f64); 4] = [
     ("put 4 KiB", "put", "4096", "32", "2000", 2.0),
     ("get 4 KiB", "get", "4096", "32", "2000", 2.0),
@@ -27,19 +28,19 @@ const LOADS: [(&str, &str, &str, &str, &str, f64); 4] = [
     ("get 64 MiB", "get", "67108864", "4", "8", 1.0),
 ];
 const LISTED: u64 = 1_000_000;
-/// Small writes a second while large objects come in.
+/// Small writes per second during the large uploads.
 const WRITES: &str = "200";
 
 /// The nodes of one side.
 struct Store {
-    /// `HOST:PORT` of each, for S3.
+    /// The S3 endpoints, as `HOST:PORT`.
     endpoints: String,
-    /// Synod's addresses for etcd's clients.
+    /// Synod's etcd client ports.
     clients: Vec<u16>,
     running: Running,
 }
 
-/// Free ones, each another.
+/// Returns distinct free ports.
 fn ports(count: usize) -> Result<Vec<u16>, String> {
     let mut ports = BTreeSet::new();
     while ports.len() < count {
@@ -113,9 +114,10 @@ impl Store {
                 .env("MINIO_ROOT_PASSWORD", PAIR[1].1)
                 .env("MINIO_BROWSER", "off")
                 .env("MINIO_UPDATE", "off")
-                // In a container it would wait for others to have another address.
+                // In a container, MinIO would otherwise wait for its peers to have different
+                // addresses.
                 .env("_MINIO_SERVER_LOCAL", format!("127.0.0.1:{port}"))
-                // It accepts the disk that has the system, too.
+                // Allows data on the root disk.
                 .env("MINIO_CI_CD", "1")
                 .stdin(Stdio::null())
                 .stderr(log.try_clone().map_err(|e| e.to_string())?)
@@ -134,7 +136,7 @@ impl Store {
         self.running.0.iter().map(|child| cpu_of(child.id())).sum()
     }
 
-    /// Without mapped files, MiB.
+    /// Returns memory use in MiB, excluding mapped files.
     fn memory(&self) -> f64 {
         self.running.0.iter().map(|child| status_kib(child.id(), "RssAnon:")).sum::<f64>() / 1024.0
     }
@@ -153,8 +155,8 @@ impl Store {
         line.ok_or_else(|| format!("{args:?}: {}", String::from_utf8_lossy(&told())))
     }
 
-    /// The 99th percentile of the journal's syncs of all nodes between two looks, ms, to the next limit of
-    /// the histogram.
+    /// Returns the journal fsync histogram summed over all nodes, as (upper bound, cumulative
+    /// count) pairs.
     fn syncs(&self) -> Vec<(f64, f64)> {
         let mut all: Vec<(f64, f64)> = Vec::new();
         for port in &self.clients {
@@ -206,7 +208,7 @@ pub fn objects(root: &Path) -> Result<(), String> {
             let mut seen = [[0.0; 3]; 2];
             let all = [what, "--bytes", bytes, "--clients", clients, "--keys", keys];
             for side in &sides {
-                // Then the objects are there. MinIO refuses some of its first writes.
+                // Create the objects. Retry, because MinIO rejects some of its first writes.
                 let fill = [&all[..], &["--seconds", "1"]].concat();
                 until(name, || side.load(&synod, &fill).is_ok())?;
             }
@@ -246,7 +248,7 @@ pub fn objects(root: &Path) -> Result<(), String> {
     write_part(&root.join("docs/internals/performance.md"), "compare objects", &text)
 }
 
-/// What small writes notice of large objects that come in.
+/// Measures how large uploads affect small writes.
 fn journal(root: &Path, synod: &Path) -> Result<String, String> {
     let store = Store::synod(synod, &fresh_dir(root, "objects")?, 3)?;
     let writes = || -> Result<(f64, f64), String> {
@@ -298,8 +300,8 @@ fn journal(root: &Path, synod: &Path) -> Result<String, String> {
     ))
 }
 
-/// The 99th percentile of small syncs to a file that has its length already, while each of three threads writes so
-/// many MiB a second and syncs every two.
+/// Measures the p99 latency of small synced writes to a preallocated file. Meanwhile, three threads
+/// each write `mib_a_second` and sync every 2 MiB.
 fn disk_p99_ms(dir: &Path, mib_a_second: f64) -> std::io::Result<f64> {
     const FOR: Duration = Duration::from_secs(8);
     let (journal, piece) = (File::create(dir.join("journal"))?, vec![7; 2 << 20]);
@@ -329,7 +331,7 @@ fn disk_p99_ms(dir: &Path, mib_a_second: f64) -> std::io::Result<f64> {
     })
 }
 
-/// Pages of a thousand out of a million.
+/// Measures listing pages of a thousand objects out of a million.
 fn listings(root: &Path, synod: &Path) -> Result<String, String> {
     let store = Store::synod(synod, &fresh_dir(root, "objects")?, 1)?;
     let keys = LISTED.to_string();

@@ -1,4 +1,4 @@
-//! The servers' CPU time beside that of an older program of ours.
+//! Compares server CPU time with an older Synod binary.
 
 use super::servers::Side;
 use super::{build, load, machine, write_part};

@@ -1,5 +1,5 @@
-//! What clients of the load balancer see when one of three instances fails: how many requests fail, and
-//! how long the others take.
+//! Measures failed requests and latency through the load balancer when one of three instances
+//! fails.
 
 use super::servers::{PORTS, Running, Side, fresh_dir, spawn};
 use super::{build, machine, write_part};
@@ -12,16 +12,16 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 const CLIENTS: usize = 16;
-/// An instance works for so long on a request.
+/// An instance's processing time per request.
 const WORK: Duration = Duration::from_millis(10);
-/// A slow one takes three times as long.
+/// A slow instance takes three times as long.
 const SLOW_WORK: Duration = Duration::from_millis(30);
 const BEFORE: Duration = Duration::from_secs(3);
 const FAILING: Duration = Duration::from_secs(10);
-/// A client waits for no answer longer than that.
+/// The client's request timeout.
 const PATIENCE: Duration = Duration::from_secs(70);
 
-/// What an instance does.
+/// An instance's behaviour.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Well = 0,
@@ -64,12 +64,12 @@ impl Instance {
     }
 }
 
-/// Answers until the client goes, or as long as the instance lives.
+/// Serves requests until the client disconnects or the instance dies.
 fn answer(mut stream: TcpStream, state: &AtomicU8) -> Option<()> {
     let mut lines = BufReader::new(stream.try_clone().ok()?).lines();
     let is = |wanted: State| state.load(Ordering::Relaxed) == wanted as u8;
     loop {
-        // The head of a request ends with an empty line.
+        // The request headers end with an empty line.
         while !lines.next()?.ok()?.is_empty() {}
         while is(State::Hangs) {
             std::thread::sleep(WORK);
@@ -81,16 +81,16 @@ fn answer(mut stream: TcpStream, state: &AtomicU8) -> Option<()> {
         if !is(State::Refuses) {
             std::thread::sleep(if is(State::Slow) { SLOW_WORK } else { WORK });
         }
-        // In one piece: the second one would wait for the first to be confirmed.
+        // Use a single write, since a second would wait for the first one's ACK.
         let answer = format!("HTTP/1.1 {status}\r\nContent-Length: 3\r\n\r\nok\n");
         stream.write_all(answer.as_bytes()).ok()?;
     }
 }
 
-/// A request: when it began, how long it took, and whether it was answered well.
+/// A request's start time, duration and success.
 type Asked = (Instant, Duration, bool);
 
-/// Asks for a page; `None`: the connection is of no more use.
+/// Sends a request and returns whether it succeeded, or `None` if the connection is unusable.
 fn ask(stream: &mut TcpStream) -> Option<bool> {
     stream.write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n").ok()?;
     let (mut read, mut piece) = (Vec::new(), [0; 1024]);
@@ -127,7 +127,7 @@ fn client(port: u16, stop: &AtomicBool, all: &Mutex<Vec<Asked>>) {
     }
 }
 
-/// Requests, failed ones, and the median, the 99th percentile and the longest time, ms.
+/// Formats the request count, failure count, and median, p99 and maximum latency in ms.
 fn figures(all: &[Asked]) -> String {
     let mut times: Vec<f64> = all.iter().map(|(_, took, _)| took.as_secs_f64() * 1e3).collect();
     times.sort_by(f64::total_cmp);

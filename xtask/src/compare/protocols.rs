@@ -1,4 +1,4 @@
-//! The three protocols beside each other.
+//! Compares the three consensus protocols.
 
 use super::servers::Side;
 use super::{Sample, build, gap, load, machine, mean, seconds, write_part};

@@ -1,5 +1,5 @@
-//! The load balancer beside HAProxy and nginx: what a request costs, how long it takes, and how fast
-//! bytes pass. One thread and one processor each; the load and the server behind have the other one.
+//! Compares the load balancer with HAProxy and nginx on CPU per request, latency and throughput.
+//! Each proxy has one thread on one core. The load generator and backend share the other core.
 
 use super::servers::{PORTS, Running, Side, cpu_of, free, fresh_dir, spawn};
 use super::{build, machine, write_part};
@@ -11,19 +11,19 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-/// Runs of each, interleaved.
+/// Number of interleaved runs per proxy.
 const ROUNDS: usize = 4;
 const SECONDS: &str = "5";
 const CLIENTS: u64 = 64;
-/// The rate at which times are compared, requests a second.
+/// The request rate for the latency comparison, per second.
 const RATE: u64 = 6_400;
-/// What is sent through as bytes, MiB.
+/// Download size for the TCP throughput test, in MiB.
 const FILE_MIB: usize = 512;
 
-/// What is measured.
+/// The proxies under test.
 struct Sides<'a> {
     tools: &'a Balancers,
-    /// By name: the port for HTTP, that for bytes if there is one, and the process.
+    /// HTTP port, optional TCP port and process ID, by name.
     all: BTreeMap<&'static str, (u16, Option<u16>, u32)>,
     _running: Running,
 }
@@ -39,7 +39,7 @@ fn answers(port: u16) -> Result<(), String> {
     Ok(())
 }
 
-/// On one processor only, with one thread.
+/// Starts a single-threaded program pinned to one core.
 fn pinned(
     core: &str,
     tools: &Balancers,
@@ -53,7 +53,8 @@ fn pinned(
     spawn(Path::new("taskset"), &all, log)
 }
 
-/// One process: its time is that of the one that works, and none is left behind.
+/// Configures nginx as a single process, so that its CPU time is the worker's and no child is left
+/// behind.
 fn nginx_config(dir: &Path, server: &str) -> String {
     let dir = dir.display();
     format!(
@@ -135,7 +136,7 @@ impl<'a> Sides<'a> {
             answers(*port)?;
             bytes.map_or(Ok(()), answers)?;
         }
-        // The agent has to say that the server is well.
+        // Wait for the agent to report the backend as healthy.
         std::thread::sleep(Duration::from_secs(3));
         Ok(Sides { tools, all, _running: running })
     }
@@ -153,7 +154,7 @@ impl<'a> Sides<'a> {
         if out.status.success() { Ok(text) } else { Err(format!("{args:?}: {text}{errors}")) }
     }
 
-    /// Requests a second, and requests per second of the proxy's processor.
+    /// Measures requests per second, and per CPU second of the proxy.
     fn requests(&self, name: &str) -> Result<(f64, f64), String> {
         let (port, _, pid) = self.all[name];
         let (url, before) = (format!("http://127.0.0.1:{port}/"), cpu_of(pid));
@@ -171,7 +172,7 @@ impl<'a> Sides<'a> {
         Ok((rate, all / (cpu_of(pid) - before)))
     }
 
-    /// The 99th percentile at the same rate for all, ms.
+    /// Measures p99 latency at the fixed request rate, in ms.
     fn late(&self, name: &str, log: &Path) -> Result<f64, String> {
         let (port, ..) = self.all[name];
         let _ = std::fs::remove_file(log);
@@ -188,7 +189,7 @@ impl<'a> Sides<'a> {
         times.get(at).map(|us| *us as f64 / 1e3).ok_or_else(|| "h2load noted no request".into())
     }
 
-    /// MiB a second of one large answer.
+    /// Measures the throughput of one large response, in MiB/s.
     fn bytes(&self, name: &str) -> Result<f64, String> {
         let (_, Some(port), _) = self.all[name] else { return Ok(f64::NAN) };
         let (url, begun) = (format!("http://127.0.0.1:{port}/big"), Instant::now());
@@ -197,7 +198,6 @@ impl<'a> Sides<'a> {
     }
 }
 
-/// The middle of what was measured.
 fn median(mut all: Vec<f64>) -> f64 {
     all.sort_by(f64::total_cmp);
     (all[(all.len() - 1) / 2] + all[all.len() / 2]) / 2.0

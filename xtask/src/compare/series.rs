@@ -1,5 +1,5 @@
-//! Monitoring beside Prometheus and VictoriaMetrics: the same fleet pushed to each, the
-//! same page scraped by each, the same queries.
+//! Compares monitoring with Prometheus and VictoriaMetrics, using the same pushed samples, scrape
+//! target and queries.
 
 use super::servers::{cpu_of, fresh_dir, spawn, status_kib};
 use super::{build, machine, write_part};
@@ -11,22 +11,22 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// The fleet: 1,000 hosts of 100 series, a sample a minute for 170 minutes. No longer:
-/// Synod watches itself, and what is older than three hours then is out of its bounds.
+/// The fleet: 1,000 hosts with 100 series each, sampled every minute for 170 minutes. It cannot be
+/// longer: Synod monitors itself, so samples older than three hours are out of bounds.
 const HOSTS: &str = "1000";
 const SAMPLES: &str = "170";
-/// A week of a twentieth of the fleet, for what a store takes that has a history.
+/// A week of data from a twentieth of the fleet, to measure long-term storage size.
 const WEEK_HOSTS: &str = "50";
 const WEEK_SAMPLES: &str = "10080";
-/// A store is at rest when its size has stayed the same for as long.
+/// A store counts as settled once its size has been stable for this long.
 const AT_REST: Duration = Duration::from_secs(90);
 const AT_REST_WITHIN: Duration = Duration::from_secs(900);
-/// How long the page is scraped, every second: what the server does besides should not count.
+/// Duration of scraping once per second, long enough to make background work negligible.
 const SCRAPED: Duration = Duration::from_secs(30);
-/// How long after the push memory is looked at: allocators keep what was freed for a while.
+/// Delay between the push and the memory reading, since allocators retain freed memory for a while.
 const SETTLED: Duration = Duration::from_secs(30);
 const PAGE_PORT: u16 = 19_191;
-/// How long anything may take to be ready.
+/// The readiness timeout.
 const READY_WITHIN: Duration = Duration::from_secs(180);
 
 /// A dashboard's worth of queries over the three hours.
@@ -60,14 +60,14 @@ enum Kind {
     Victoria,
 }
 
-/// What a server looks at besides what it is sent.
+/// The targets that a server scrapes.
 #[derive(Clone, Copy)]
 enum Looks<'a> {
-    /// What it does by itself: Synod at itself.
+    /// Its defaults: Synod scrapes itself.
     Usual,
-    /// A page at this address, too.
+    /// The defaults and the metrics page at this address.
     Page(&'a str),
-    /// Nothing, so that the past can be pushed.
+    /// Nothing, so that historical samples can be pushed.
     Nothing,
 }
 
@@ -85,7 +85,7 @@ impl Drop for Server {
     }
 }
 
-/// What was measured of one.
+/// The results for one server.
 struct Measured {
     name: &'static str,
     per_second: f64,
@@ -100,7 +100,7 @@ struct Measured {
 /// `cargo xtask compare series`.
 pub fn series(root: &Path) -> Result<(), String> {
     let dir = peers::fetch(root)?;
-    // No test wants it.
+    // Fetched here because no test needs it.
     peers::debian(&dir, "victoria-metrics", "1.79.")?;
     let synod = build(root)?;
     let prometheus = dir.join("deb/prometheus/usr/bin/prometheus");
@@ -181,7 +181,7 @@ fn measure(
     std::thread::sleep(Duration::from_secs(3));
     let (empty, before) = (server.memory_kib(), server.cpu());
     let told = server.push(synod, HOSTS, SAMPLES)?;
-    // What is still to be written belongs to it; what is freed goes back to the system.
+    // Include deferred writes, and let freed memory return to the system.
     std::thread::sleep(SETTLED);
     let cpu = server.cpu() - before;
     let samples = told["samples"].as_f64().unwrap_or(0.0);
@@ -212,7 +212,7 @@ fn measure(
     })
 }
 
-/// Bytes a sample of a store with a history, as it is at the default settings.
+/// Measures bytes per sample for a week of data at default settings.
 fn week(root: &Path, synod: &Path, kind: Kind, program: &Path) -> Result<f64, String> {
     let server = Server::start(root, kind, program, Looks::Nothing)?;
     let told = server.push(synod, WEEK_HOSTS, WEEK_SAMPLES)?;
@@ -223,7 +223,7 @@ fn week(root: &Path, synod: &Path, kind: Kind, program: &Path) -> Result<f64, St
         }
         std::thread::sleep(Duration::from_secs(1));
         let now = folder_bytes(&server.dir.join("data"));
-        // Servers write something about themselves all the time.
+        // Tolerate small changes, since servers constantly write their own metrics.
         if now.abs_diff(bytes) > bytes / 1_000 {
             (changed, bytes) = (Instant::now(), now);
         }
@@ -231,7 +231,7 @@ fn week(root: &Path, synod: &Path, kind: Kind, program: &Path) -> Result<f64, St
     server.bytes_a_sample(told["samples"].as_f64().unwrap_or(0.0))
 }
 
-/// Samples scraped for a second of CPU.
+/// Measures samples scraped per CPU second.
 fn scraped(root: &Path, synod: &Path, kind: Kind, program: &Path) -> Result<f64, String> {
     let listen = format!("127.0.0.1:{PAGE_PORT}");
     let page = Command::new(synod)
@@ -241,7 +241,7 @@ fn scraped(root: &Path, synod: &Path, kind: Kind, program: &Path) -> Result<f64,
     let mut page = page.map_err(|e| e.to_string())?;
     let result = (|| {
         let server = Server::start(root, kind, program, Looks::Page(&listen))?;
-        // The first scrapes make the series.
+        // Skip the first scrapes, which create the series.
         std::thread::sleep(Duration::from_secs(12));
         let (before, count) = (server.cpu(), server.scrapes()?);
         std::thread::sleep(SCRAPED);
@@ -325,7 +325,7 @@ impl Server {
         Ok(())
     }
 
-    /// Pushes samples of hosts that end now, and gives what the load said.
+    /// Pushes samples that end at the current time and returns the load generator's report.
     fn push(&self, synod: &Path, hosts: &str, samples: &str) -> Result<serde_json::Value, String> {
         let url = format!("http://127.0.0.1:{}/api/v1/write", self.port());
         let page = self.dir.with_file_name("cluster.metrics");
@@ -362,7 +362,7 @@ impl Server {
         let answer = ask(self.port(), path)?;
         let from = answer.find('{').ok_or_else(|| format!("{path}: {answer}"))?;
         let to = answer.rfind('}').map_or(answer.len(), |at| at + 1);
-        // Chunks of HTTP/1.1 have their lengths between them: HTTP/1.0 has none.
+        // The request uses HTTP/1.0, so the body has no chunk lengths in it.
         serde_json::from_str(&answer[from..to]).map_err(|e| format!("{path}: {e}"))
     }
 
@@ -372,7 +372,7 @@ impl Server {
         Ok(value.and_then(|v| v.parse().ok()).unwrap_or(0.0))
     }
 
-    /// Series of one name that a query finds.
+    /// Counts the series of one metric that a query can see.
     fn count(&self) -> Result<f64, String> {
         self.number("count(last_over_time(fleet_level_5[30m]))")
     }
@@ -381,7 +381,7 @@ impl Server {
         self.number("count_over_time(scrape_samples_scraped{job=\"page\"}[1h])")
     }
 
-    /// Seconds for all queries, the median of three rounds.
+    /// Returns the seconds that all queries take, as the median of three rounds.
     fn queries(&self) -> Result<f64, String> {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
         let end = now.map_err(|e| e.to_string())?.as_secs() / 60 * 60;
@@ -432,7 +432,7 @@ impl Server {
     }
 }
 
-/// Bytes and samples of the blocks in a folder, at any depth.
+/// Returns the bytes and samples of all blocks under `dir`.
 fn blocks(dir: &Path) -> Result<(f64, f64), String> {
     let (mut bytes, mut samples) = (0, 0.0);
     let mut folders = vec![dir.to_owned()];

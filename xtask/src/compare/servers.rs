@@ -1,4 +1,4 @@
-//! Clusters of either side on loopback, and what can be seen of them from outside.
+//! Runs Synod or etcd clusters on loopback and observes them from outside.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -8,10 +8,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 pub const PORTS: [u16; 3] = [2379, 22379, 32379];
-/// Where they listen for ZooKeeper's clients, if they do.
+/// The ZooKeeper client ports, if enabled.
 pub const ZOOKEEPER_PORTS: [u16; 3] = [2181, 22181, 32181];
 
-/// The first `nodes` client addresses.
+/// Returns the first `nodes` client addresses.
 pub fn endpoints(nodes: usize) -> String {
     PORTS[..nodes].iter().map(|p| format!("127.0.0.1:{p}")).collect::<Vec<_>>().join(",")
 }
@@ -19,19 +19,19 @@ pub fn endpoints(nodes: usize) -> String {
 /// A server program.
 #[derive(Clone)]
 pub enum Side {
-    /// Ours, running this protocol.
+    /// Synod with the given protocol.
     Synod(PathBuf, &'static str),
-    /// Ours, without monitoring.
+    /// Synod without monitoring.
     Unwatched(PathBuf),
-    /// Ours, with addresses for ZooKeeper's clients.
+    /// Synod with its ZooKeeper API enabled.
     AsZooKeeper(PathBuf),
-    /// etcd's.
+    /// etcd.
     Etcd(PathBuf),
-    /// A tonic server that does nothing.
+    /// A no-op tonic server.
     Nothing(PathBuf),
 }
 
-/// Server processes; ended when dropped.
+/// Server processes, killed on drop.
 pub struct Servers {
     side: Side,
     nodes: usize,
@@ -46,7 +46,7 @@ impl Drop for Servers {
     }
 }
 
-/// Processes that end with this.
+/// Child processes, killed on drop.
 pub struct Running(pub Vec<Child>);
 
 impl Drop for Running {
@@ -58,7 +58,7 @@ impl Drop for Running {
     }
 }
 
-/// Asks until it works.
+/// Polls until `works` returns true, for up to five minutes.
 pub fn until(what: &str, mut works: impl FnMut() -> bool) -> Result<(), String> {
     let begun = Instant::now();
     while !works() {
@@ -70,7 +70,7 @@ pub fn until(what: &str, mut works: impl FnMut() -> bool) -> Result<(), String> 
     Ok(())
 }
 
-/// A port that nobody listens on.
+/// Returns a free port.
 pub fn free() -> Result<u16, String> {
     let port = || TcpListener::bind("127.0.0.1:0")?.local_addr();
     port().map(|address| address.port()).map_err(|e| e.to_string())
@@ -86,12 +86,12 @@ impl Servers {
         ready(self.nodes)
     }
 
-    /// CPU seconds of all of them so far.
+    /// Returns the total CPU seconds used so far.
     pub fn cpu(&self) -> f64 {
         self.children.iter().map(|c| cpu_of(c.id())).sum()
     }
 
-    /// Anonymous memory and memory with mapped files of all of them, in MiB.
+    /// Returns total anonymous memory and total RSS, in MiB.
     pub fn memory_mib(&self) -> (f64, f64) {
         let of = |name: &str| -> f64 {
             let kib = self.children.iter().map(|c| status_kib(c.id(), name)).sum::<f64>();
@@ -100,7 +100,7 @@ impl Servers {
         (of("RssAnon:"), of("VmRSS:"))
     }
 
-    /// How many leaders the nodes have seen come, at most.
+    /// Returns the highest number of leader changes that any node has seen.
     pub fn elections(&self) -> u64 {
         let seen = |port: &u16| {
             let page = page(*port);
@@ -111,7 +111,7 @@ impl Servers {
         PORTS[..self.nodes].iter().map(seen).max().unwrap_or(0)
     }
 
-    /// `kill -9` for all, as a loss of power would.
+    /// Kills all servers with `kill -9`, to mimic a power loss.
     pub fn kill_all(&mut self) {
         for mut child in self.children.drain(..) {
             let _ = child.kill();
@@ -119,14 +119,14 @@ impl Servers {
         }
     }
 
-    /// Starts those again that were killed; the time until all take writes.
+    /// Restarts the killed servers and returns the time until all accept writes.
     pub fn start_again(&mut self) -> Result<Duration, String> {
         let begun = Instant::now();
         self.launch()?;
         Ok(begun.elapsed())
     }
 
-    /// `kill -9` for the leader.
+    /// Kills the leader with `kill -9`.
     pub fn kill_leader(&mut self) -> Result<(), String> {
         let leads = |port: &u16| page(*port).contains("\netcd_server_is_leader 1");
         let leader = PORTS[..self.nodes].iter().position(leads).ok_or("nobody leads")?;
@@ -135,7 +135,7 @@ impl Servers {
     }
 }
 
-/// The metrics of the server at a client port.
+/// Fetches `/metrics` from a client port.
 pub(super) fn page(port: u16) -> String {
     let mut text = String::new();
     let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else { return text };
@@ -179,7 +179,7 @@ pub(super) fn fresh_dir(root: &Path, name: &str) -> Result<PathBuf, String> {
     Ok(dir)
 }
 
-/// Both take etcd's names for these flags.
+/// Returns the flags for node `i`. Synod and etcd accept the same ones.
 fn flags(dir: &Path, i: usize, nodes: usize) -> Vec<String> {
     let ports = PORTS;
     let cluster: Vec<String> =
@@ -198,7 +198,7 @@ fn flags(dir: &Path, i: usize, nodes: usize) -> Vec<String> {
 }
 
 impl Side {
-    /// Starts a fresh cluster and waits until every node takes writes.
+    /// Starts a fresh cluster and waits until every node accepts writes.
     pub fn start(&self, root: &Path, nodes: usize) -> Result<Servers, String> {
         let name = match self {
             Side::Synod(..) | Side::Unwatched(_) | Side::AsZooKeeper(_) => "synod",
@@ -240,7 +240,7 @@ impl Side {
     }
 }
 
-/// Until a write through every node succeeds.
+/// Waits until a write through every node succeeds.
 fn ready(nodes: usize) -> Result<(), String> {
     let begun = Instant::now();
     let synod = super::built(&crate::root());

@@ -1,4 +1,5 @@
-//! What ten times the size costs, and how long others wait meanwhile; Synod beside etcd.
+//! Compares how Synod and etcd scale to ten times the size, and how long other clients wait
+//! meanwhile.
 
 use super::servers::Side;
 use super::{bench, build, machine, write_part};
@@ -7,7 +8,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// What there is much of, a usual size, and what is done with each.
+/// Workload name, base size and description.
 const ROWS: [(&str, u64, &str); 9] = [
     ("keys", 100_000, "writing a key, 100 in a transaction"),
     ("page", 100_000, "the first 100 keys of so many"),
@@ -19,13 +20,13 @@ const ROWS: [(&str, u64, &str); 9] = [
     ("waiters", 300, "a client that waits for the same lock"),
     ("instances", 50, "registering an instance of a service"),
 ];
-/// What etcd has no calls for.
+/// Workloads that etcd has no API for.
 const OWN: [&str; 1] = ["instances"];
-/// What one request does to all keys; it is asked of each protocol.
+/// Workloads in which one request touches all keys. They run on every protocol.
 const AT_ONCE: [&str; 2] = ["read", "delete"];
 const PROTOCOLS: [&str; 3] = ["raft", "paxos", "zab"];
 
-/// The lines of the tables, by what they are about: measured now, or as they stand on the page.
+/// The table rows by label, either newly measured or kept from the page.
 struct Tables {
     page: PathBuf,
     old: String,
@@ -37,7 +38,7 @@ impl Tables {
         let line = format!("{about} {rest} |");
         eprintln!("{line}");
         self.new.insert(about, line);
-        // After each row: this takes long, and somebody may need the machine.
+        // Save after each row, since the run is long and may be interrupted.
         write_part(&self.page, "compare sizes", &self.text())
     }
 
@@ -77,7 +78,8 @@ fn of_protocol(means: &str, protocol: &str) -> String {
     format!("| {means} | {protocol} |")
 }
 
-/// `cargo xtask compare sizes`, or some rows of it by name; with protocols, only the table that compares them.
+/// Runs `cargo xtask compare sizes`. Arguments select rows by name. Protocol names limit the run to
+/// the protocol table.
 pub fn sizes(root: &Path, args: &[&str]) -> Result<(), String> {
     let names = ROWS.map(|(what, ..)| what);
     let (protocols, rows): (Vec<&str>, Vec<&str>) =
@@ -130,7 +132,7 @@ pub fn sizes(root: &Path, args: &[&str]) -> Result<(), String> {
     Ok(())
 }
 
-/// What one run of `synod bench size` saw.
+/// The result of one `synod bench size` run.
 struct Cost {
     seconds: f64,
     cpu_ms: f64,
@@ -163,7 +165,7 @@ impl Cost {
     }
 }
 
-/// Three digits.
+/// Formats a value with about three digits.
 fn figure(value: f64) -> String {
     match value {
         v if v >= 100.0 => format!("{v:.0}"),

@@ -1,5 +1,5 @@
-//! From etcd to Synod and back, by files beside `etcdutl`, and by a copy that follows. After each step the new
-//! server must have etcd's hash, leases and users.
+//! Measures migration from etcd to Synod and back, by snapshot (compared with `etcdutl`) and by a
+//! live follower. After each step, the new server must have etcd's hash, leases and users.
 
 use super::servers::{Running, free, fresh_dir, spawn, status_kib, until};
 use super::{build, machine, write_part};
@@ -9,15 +9,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
-/// Keys are written a hundred at a time.
+/// Number of batches of a hundred keys.
 const HUNDREDS: &str = "10000";
 const LEASES: usize = 100;
 const ROOT: &str = "--user=root:root";
 
-/// The programs of both sides, and where one node after another runs.
+/// Both sides' programs and the directory in which the nodes run.
 struct Bench {
     synod: PathBuf,
-    /// The folder with `etcd`, `etcdctl` and `etcdutl`.
+    /// The directory with `etcd`, `etcdctl` and `etcdutl`.
     etcd: PathBuf,
     dir: PathBuf,
 }
@@ -30,7 +30,7 @@ struct Node {
 }
 
 impl Node {
-    /// What all tools take that make a data directory.
+    /// Returns the flags common to all tools that create a data directory.
     fn made(&self) -> [String; 2] {
         [format!("--data-dir={}", self.dir), format!("--initial-cluster=default={}", self.peer)]
     }
@@ -44,7 +44,8 @@ fn output(command: &mut Command) -> Result<String, String> {
     }
 }
 
-/// Seconds, and the most memory in MiB, until a program has ended well or `is_done`.
+/// Waits until a program exits successfully or `is_done`. Returns the elapsed seconds and peak
+/// memory in MiB.
 fn cost(child: &mut Child, is_done: impl Fn() -> bool) -> Result<String, String> {
     let (begun, mut most, mut end) = (Instant::now(), 0f64, None);
     until("a program's end", || {
@@ -77,7 +78,7 @@ impl Bench {
         command
     }
 
-    /// Starts either server by etcd's flags; gives the seconds until it answers, too.
+    /// Starts either server with etcd's flags. Also returns the seconds until it responds.
     fn start(&self, node: &Node, is_synod: bool) -> Result<(Running, f64), String> {
         let Node { dir, client, peer } = node;
         let mut args: Vec<String> = is_synod.then(|| "etcd".into()).into_iter().collect();
@@ -115,7 +116,7 @@ impl Bench {
         users.iter().try_for_each(|step| output(&mut self.ctl(node, step)).map(drop))
     }
 
-    /// The hash of all keys with their revisions, the leases, and what a user may do.
+    /// Returns the keyspace hash, the leases and a user's permissions.
     fn state(&self, node: &Node) -> Result<(String, Vec<String>), String> {
         let hash = output(&mut self.ctl(node, "endpoint hashkv"))?;
         let mut lines = Vec::new();
@@ -132,7 +133,7 @@ impl Bench {
         timed(restore.arg(format!("--initial-advertise-peer-urls={}", node.peer)))
     }
 
-    /// One column of the table.
+    /// Measures one column of the table.
     fn there_and_back(&self) -> Result<[String; 9], String> {
         let [first, again, restored, back, following] =
             ["first", "again", "restored", "back", "following"].map(|name| self.node(name));
@@ -165,7 +166,8 @@ impl Bench {
         Ok([etcd_saves, etcdutl, etcd_starts, restores, starts, in_step, pause, saves, takes_back])
     }
 
-    /// What the copy takes until it is in step, and the time from the switch until the new node answers.
+    /// Measures the follower's cost to catch up, and the time from the switch until the new node
+    /// responds.
     fn take_over(
         &self,
         etcd: &Node,

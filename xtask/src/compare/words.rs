@@ -1,4 +1,4 @@
-//! Counting words on one machine: time, processor time and memory of Synod, a pipeline of the shell,
+//! Compares word count on one machine: wall time, CPU time and memory of Synod, a shell pipeline,
 //! Hadoop's local runner and Spark.
 
 use super::mapreduce::{COUNT, SUM, counts, failed, spark, write_text};
@@ -12,38 +12,39 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Between two looks at a side's memory.
+/// The memory sampling interval.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// It sorts in as much memory as two tasks of Synod may use.
+/// The shell pipeline. `sort` gets as much memory as two Synod tasks.
 const PIPELINE: &str = "mkdir out && tr ' ' '\\n' <words | sort -S 1G -T . | uniq -c \
                         | awk '{ print $2 \"\\t\" $1 }' >out/part-00000";
-/// With data frames, no word passes through Python.
+/// Uses DataFrames, so that no word passes through Python.
 const SPARK: &str = "from pyspark.sql import SparkSession, functions as f
 lines = SparkSession.builder.getOrCreate().read.text('words')
 words = lines.select(f.explode(f.split('value', ' ')).alias('word'))
 words.groupBy('word').count().write.csv('out', sep='\\t')
 ";
 
-/// What a side has needed.
+/// A side's resource usage.
 struct Used {
     seconds: f64,
     cpu_s: f64,
     mib: f64,
 }
 
-/// The numbers in a process's `stat`, from its state on.
+/// Returns the fields of `/proc/PID/stat` as numbers, starting with the state.
 fn stat(process: &str) -> Vec<u64> {
     let text = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
     let fields = text.rsplit_once(')').map_or("", |(_, fields)| fields).split_whitespace();
     fields.map(|field| field.parse().unwrap_or(0)).collect()
 }
 
-/// Processor time of all children that have ended, with theirs. Linux counts hundredths of a second.
+/// Returns the CPU time of all terminated children and their descendants. Linux reports it in
+/// hundredths of a second.
 fn children_cpu_s() -> f64 {
     stat("self").iter().skip(13).take(2).sum::<u64>() as f64 / 100.0
 }
 
-/// What a process and all below it have in memory now, without mapped files.
+/// Returns the current memory of a process tree, excluding mapped files.
 fn memory_mib(first: u32) -> f64 {
     let mut children: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
     for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -60,7 +61,7 @@ fn memory_mib(first: u32) -> f64 {
     kib / 1_024.0
 }
 
-/// Runs a command in a folder.
+/// Runs a command in `dir` and measures its resource usage.
 fn measure(command: &mut Command, dir: &Path) -> Result<Used, String> {
     let path = dir.join("log");
     let log = File::create(&path).map_err(failed(&path))?;
@@ -81,7 +82,7 @@ fn measure(command: &mut Command, dir: &Path) -> Result<Used, String> {
     Ok(Used { seconds: begun.elapsed().as_secs_f64(), cpu_s: children_cpu_s() - before, mib })
 }
 
-/// Each side's command, which counts the file `words` into the folder `out`.
+/// Returns each side's command, which counts the file `words` into the directory `out`.
 fn sides(root: &Path, dir: &Path) -> Result<[(&'static str, Command); 4], String> {
     let peers = peers::batch(root)?;
     for (name, text) in [("count.awk", COUNT), ("sum.awk", SUM), ("spark.py", SPARK)] {

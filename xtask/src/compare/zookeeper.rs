@@ -1,4 +1,4 @@
-//! Synod beside ZooKeeper, both asked by ZooKeeper's protocol.
+//! Compares Synod with ZooKeeper over the ZooKeeper protocol.
 
 use super::servers::{Side, ZOOKEEPER_PORTS, cpu_of, fresh_dir, spawn, status_kib};
 use super::{Sample, build, machine, mean, ratio, seconds, write_part};
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 const PORTS: [[u16; 3]; 3] =
     [[12_181, 12_888, 13_888], [22_181, 22_888, 23_888], [32_181, 32_888, 33_888]];
 const READY_WITHIN: Duration = Duration::from_secs(60);
-/// Both sides are warm after it; a virtual machine has compiled what it runs often.
+/// Warm-up time in seconds, enough for the JVM to compile its hot paths.
 pub(super) const WARM_UP: &str = "5";
 
 /// Each row's name, and the arguments of `synod bench zookeeper`.
@@ -110,7 +110,7 @@ pub(super) fn zookeepers() -> String {
 }
 
 impl Ensemble {
-    /// Three fresh servers with default settings, but for where they are.
+    /// Starts three fresh servers with default settings, apart from addresses and paths.
     pub fn start(root: &Path, java: &Path, jars: &str) -> Result<Ensemble, String> {
         let mut all = Ensemble { children: Vec::new(), dir: fresh_dir(root, "zookeeper")? };
         for (i, [client, ..]) in PORTS.iter().enumerate() {
@@ -136,7 +136,7 @@ impl Ensemble {
         Ok(all)
     }
 
-    /// Until each says that it leads or follows.
+    /// Waits until each server reports that it is a leader or follower.
     fn ready(&self) -> Result<(), String> {
         let begun = Instant::now();
         for [client, ..] in PORTS {
@@ -156,13 +156,13 @@ impl Ensemble {
         self.children.iter().map(|c| cpu_of(c.id())).sum()
     }
 
-    /// Without mapped files.
+    /// Returns memory use, excluding mapped files.
     fn memory_mib(&self) -> f64 {
         self.children.iter().map(|c| status_kib(c.id(), "RssAnon:")).sum::<f64>() / 1024.0
     }
 }
 
-/// What a ZooKeeper says of itself.
+/// Returns a ZooKeeper server's `srvr` output.
 fn told(port: u16) -> String {
     let mut text = String::new();
     let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else { return text };
@@ -172,7 +172,7 @@ fn told(port: u16) -> String {
     text
 }
 
-/// A run that is not counted, and one that is.
+/// Does a warm-up run and then a measured run.
 pub(super) fn counted(
     run: impl Fn(&str) -> Result<serde_json::Value, String>,
     cpu: impl Fn() -> f64,
@@ -193,7 +193,7 @@ pub(super) fn counted(
     })
 }
 
-/// The last line that a program writes, which is JSON.
+/// Runs a command and parses its last output line as JSON.
 pub(super) fn answer(command: &mut Command) -> Result<serde_json::Value, String> {
     let out = command.output().map_err(|e| e.to_string())?;
     let text = String::from_utf8_lossy(&out.stdout);

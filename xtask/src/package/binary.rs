@@ -1,12 +1,12 @@
-//! The program that packages carry: static, so that it runs on any Linux and in an empty image,
-//! and stripped, with what a debugger needs in a file beside it.
+//! Builds the binary for packages. It is static, so it runs on any Linux and in an empty image. It
+//! is stripped, with debug info in a separate file.
 
 use super::{Arch, folder};
 use crate::{forget_xtask, run};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Builds it; gives where it is.
+/// Builds the binary and returns its path.
 pub fn build(root: &Path, arch: Arch) -> Result<PathBuf, String> {
     has_target(root, arch)?;
     let cargo_home = std::env::var_os("CARGO_HOME").map(PathBuf::from).or_else(|| {
@@ -14,16 +14,15 @@ pub fn build(root: &Path, arch: Arch) -> Result<PathBuf, String> {
         Some(Path::new(&home).join(".cargo"))
     });
     let registry = cargo_home.unwrap_or_default().join("registry/src");
-    // Without paths of this machine, equal sources give equal binaries.
+    // Remap local paths to make the build reproducible.
     let mut flags = vec![
         "-C".to_owned(),
         "target-feature=+crt-static".to_owned(),
-        // Equal functions are kept once, and places to adjust at the start take a bit each: that saves
-        // some megabytes.
+        // Folding identical functions and packing relocations saves several megabytes.
         "-Clink-arg=-Wl,--icf=all".to_owned(),
         "-Clink-arg=-Wl,-z,pack-relative-relocs".to_owned(),
-        // A static program cannot look up the C library's own call, and an empty image has no
-        // device to read instead.
+        // A static binary cannot look up libc's `getrandom`, and an empty image has no random
+        // device to fall back on.
         "--cfg=getrandom_backend=\"linux_getrandom\"".to_owned(),
         format!("--remap-path-prefix={}=synod", root.display()),
         format!("--remap-path-prefix={}=crates", registry.display()),
@@ -35,7 +34,7 @@ pub fn build(root: &Path, arch: Arch) -> Result<PathBuf, String> {
     if !arch.is_here() {
         let name = arch.target.replace('-', "_").to_uppercase();
         cargo.env(format!("CARGO_TARGET_{name}_LINKER"), arch.tool("gcc"));
-        // The compiler's own linker knows all machines.
+        // Rust's bundled linker supports all targets.
         let folder = linker_folder(root)?;
         flags.push(format!("-Clink-arg=-B{}", folder.display()));
         flags.push("-Clink-arg=-fuse-ld=lld".to_owned());
@@ -54,7 +53,7 @@ pub fn build(root: &Path, arch: Arch) -> Result<PathBuf, String> {
     strip(root, &built, arch)
 }
 
-/// Where the Rust that builds this has its linker.
+/// Returns the directory of the toolchain's bundled linker.
 fn linker_folder(root: &Path) -> Result<PathBuf, String> {
     let rustc = |args: &[&str]| {
         let out = Command::new("rustc").args(args).current_dir(root).output();
@@ -68,7 +67,7 @@ fn linker_folder(root: &Path) -> Result<PathBuf, String> {
     }
 }
 
-/// Where Cargo puts what it builds.
+/// Returns Cargo's target directory.
 fn target_folder(root: &Path) -> Result<PathBuf, String> {
     let out = Command::new("cargo")
         .args(["metadata", "--format-version", "1", "--no-deps", "--locked"])
@@ -80,7 +79,7 @@ fn target_folder(root: &Path) -> Result<PathBuf, String> {
     Ok(meta["target_directory"].as_str().ok_or("cargo metadata names no target folder")?.into())
 }
 
-/// What another machine's binary needs here.
+/// When cross-compiling, checks for the C compiler and installs the Rust target.
 pub fn has_target(root: &Path, arch: Arch) -> Result<(), String> {
     if arch.is_here() {
         return Ok(());
@@ -106,8 +105,7 @@ fn strip(root: &Path, built: &Path, arch: Arch) -> Result<PathBuf, String> {
     Ok(stripped)
 }
 
-/// Whether a program runs without shared libraries. What is no program for this kind of machine is
-/// refused.
+/// Returns whether a binary is statically linked. Fails if it is not an ELF file for `arch`.
 pub fn is_static(program: &[u8], arch: Arch) -> Result<bool, String> {
     let number = |at: usize, size: usize| -> Option<usize> {
         let bytes = program.get(at..at + size)?;

@@ -1,28 +1,28 @@
-//! A Debian package: an `ar` archive with a version, the control files and the data.
+//! Builds the Debian package: an `ar` archive with the format version, control files and data.
 
 use super::tar::Tar;
 use super::{Program, Source, gzip, read};
 use std::path::Path;
 
-/// What is installed beside the program: its place, and the file in `deploy`.
+/// Files installed with the binary: the destination, and the source in `deploy`.
 const FILES: [(&str, &str); 4] = [
     ("./usr/lib/systemd/system/synod.service", "synod.service"),
     ("./usr/lib/systemd/system/synod-worker.service", "synod-worker.service"),
     (SETTINGS[0], "synod.toml"),
     (SETTINGS[1], "worker.env"),
 ];
-/// An upgrade keeps what the operator changed in them.
+/// Conffiles, whose local changes survive an upgrade.
 const SETTINGS: [&str; 2] = ["./etc/synod/synod.toml", "./etc/synod/worker.env"];
 const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
 
-/// Where shells look for the scripts that complete its commands.
+/// Install paths of the shell completion scripts.
 const SCRIPTS_OF_SHELLS: [(&str, &str); 3] = [
     ("bash", "./usr/share/bash-completion/completions/synod"),
     ("zsh", "./usr/share/zsh/vendor-completions/_synod"),
     ("fish", "./usr/share/fish/vendor_completions.d/synod.fish"),
 ];
 
-/// The package's bytes. `copyright` has the licences of all that the program is made of.
+/// Builds the package. `copyright` holds the licence notices for the binary.
 pub fn pack(
     root: &Path,
     program: &Program,
@@ -56,7 +56,7 @@ pub fn pack(
     Ok(archive)
 }
 
-/// The pages for `man`, which the program writes.
+/// Adds the man pages, which the binary generates.
 fn manual(data: &mut Tar, root: &Path, program: &Program) -> Result<(), String> {
     let folder = super::folder(root)?.join("manual");
     let _ = std::fs::remove_dir_all(&folder);
@@ -92,7 +92,7 @@ fn about(program: &Program, bytes: usize, source: &Source) -> String {
     )
 }
 
-/// One file of an `ar` archive. Each begins at an even byte.
+/// Appends a member to an `ar` archive, padded to an even length.
 fn add(archive: &mut Vec<u8>, name: &str, time: u64, bytes: &[u8]) {
     let size = bytes.len();
     archive.extend(format!("{name:<16}{time:<12}0     0     100644  {size:<10}`\n").as_bytes());

@@ -1,18 +1,18 @@
-//! A container image as `docker load` takes it: a tar archive with one layer and two JSON files.
+//! Builds a container image for `docker load`: a tar archive with one layer and two JSON files.
 
 use super::tar::Tar;
 use super::{Program, Source, sha256};
 use serde_json::json;
 
-/// Whom the program runs as: nobody's number on a usual system.
+/// The UID that the binary runs as, normally unused on a host.
 pub const USER: u32 = 65_532;
-/// Where the image keeps its data.
+/// The image's data directory.
 const DATA: &str = "data";
 const PROGRAM: &str = "usr/bin/synod";
 const SECOND: u64 = 1_000_000_000;
 
-/// The archive's bytes. `authorities` are the certificates that outgoing TLS trusts, `copyright`
-/// has the licences of all that the program is made of.
+/// Builds the archive. `authorities` is the CA bundle for outgoing TLS, and `copyright` holds the
+/// licence notices for the binary.
 pub fn pack(program: &Program, authorities: &[u8], copyright: &str, source: &Source) -> Vec<u8> {
     let mut layer = Tar::new(source.time);
     layer.file(PROGRAM, 0o755, &program.bytes);
@@ -34,7 +34,7 @@ pub fn pack(program: &Program, authorities: &[u8], copyright: &str, source: &Sou
     image.finish()
 }
 
-/// How the image is run.
+/// Returns the image configuration.
 fn config(layer: &str, arch: &str, source: &Source) -> serde_json::Value {
     let program = format!("/{PROGRAM}");
     json!({
@@ -46,7 +46,7 @@ fn config(layer: &str, arch: &str, source: &Source) -> serde_json::Value {
             "Env": ["PATH=/usr/bin"],
             "Entrypoint": [program],
             "Cmd": ["server"],
-            // A node keeps its data below the folder that it is started in.
+            // A node stores its data under its working directory.
             "WorkingDir": format!("/{DATA}"),
             "Volumes": { format!("/{DATA}"): {} },
             "ExposedPorts": { "2379/tcp": {}, "2380/tcp": {}, "7070/tcp": {} },

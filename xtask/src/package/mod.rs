@@ -1,4 +1,4 @@
-//! `cargo xtask package`: what operators install. All of it goes into `target/package`.
+//! `cargo xtask package`: builds the installable packages into `target/package`.
 
 mod binary;
 mod deb;
@@ -14,16 +14,16 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// A kind of machine that there are packages for.
+/// A supported CPU architecture.
 #[derive(Clone, Copy)]
 pub struct Arch {
-    /// As Docker and Debian call it.
+    /// The Docker and Debian name.
     pub name: &'static str,
-    /// As Rust does.
+    /// The Rust target triple.
     pub target: &'static str,
-    /// As GNU's tools do.
+    /// The GNU toolchain name.
     pub gnu: &'static str,
-    /// Its number in a program's header.
+    /// The ELF machine number.
     pub machine: usize,
 }
 
@@ -38,28 +38,28 @@ impl Arch {
         known.ok_or_else(|| format!("--arch {name}: say amd64 or arm64"))
     }
 
-    /// Whether this machine is of that kind.
+    /// Returns whether this is the host architecture.
     pub fn is_here(self) -> bool {
         self.gnu == std::env::consts::ARCH
     }
 
-    /// One of GNU's tools for it.
+    /// Returns the name of a GNU tool for this architecture.
     fn tool(self, name: &str) -> String {
         if self.is_here() { name.to_owned() } else { format!("{}-linux-gnu-{name}", self.gnu) }
     }
 }
 
-/// What was packed.
+/// The source revision being packaged.
 pub struct Source {
     pub version: &'static str,
-    /// The commit, with `-dirty` behind it if there were changes.
+    /// The commit, with a `-dirty` suffix if there are uncommitted changes.
     pub revision: String,
-    /// When it was made, seconds since 1970: all files get this time.
+    /// The commit time in Unix seconds, used as every file's timestamp.
     pub time: u64,
 }
 
 impl Source {
-    /// As git tells, or else the variable that packagers use.
+    /// Reads the revision from git. `SOURCE_DATE_EPOCH` overrides the time.
     fn of(root: &Path) -> Result<Source, String> {
         let git = |args: &[&str]| {
             let out = Command::new("git").args(args).current_dir(root).output().ok()?;
@@ -78,7 +78,7 @@ impl Source {
         })
     }
 
-    /// The time as RFC 3339 has it.
+    /// Formats the time as RFC 3339.
     fn created(&self) -> String {
         let (days, second) = ((self.time / 86_400) as i64, self.time % 86_400);
         let (year, month, day) = date(days);
@@ -87,8 +87,7 @@ impl Source {
     }
 }
 
-/// The date so many days after 1970 began. Years are counted from March on, so that a leap day is
-/// a year's last.
+/// Converts days since 1970 to a date. Years start in March, so that the leap day comes last.
 fn date(days: i64) -> (i64, i64, i64) {
     let days = days + 719_468;
     let (era, day) = (days / 146_097, days % 146_097);
@@ -104,7 +103,7 @@ fn sha256(bytes: &[u8]) -> String {
     Sha256::digest(bytes).iter().map(|b| format!("{b:02x}")).collect()
 }
 
-/// Where packages go.
+/// Creates and returns the output directory.
 pub fn folder(root: &Path) -> Result<PathBuf, String> {
     let folder = root.join("target/package");
     std::fs::create_dir_all(&folder)
@@ -112,7 +111,7 @@ pub fn folder(root: &Path) -> Result<PathBuf, String> {
     Ok(folder)
 }
 
-/// Which packages are made.
+/// The package types to build.
 #[derive(Clone, Copy)]
 struct Kinds {
     image: bool,
@@ -125,11 +124,11 @@ impl Kinds {
     const NONE: Kinds = Kinds { image: false, deb: false, wheel: false };
 }
 
-/// What the words behind `package` ask for.
+/// The parsed arguments of `package`.
 struct Wanted<'a> {
     kinds: Kinds,
     arch: Arch,
-    /// A program that is there already.
+    /// A prebuilt binary.
     program: Option<&'a str>,
 }
 
@@ -154,17 +153,17 @@ impl<'a> Wanted<'a> {
     }
 }
 
-/// What all packages carry.
+/// The binary that goes into every package.
 pub struct Program {
     path: PathBuf,
     bytes: Vec<u8>,
     arch: Arch,
-    /// It runs without shared libraries.
+    /// Whether it is statically linked.
     is_static: bool,
 }
 
 impl Program {
-    /// The one in this file, for this kind of machine or for any that there are packages for.
+    /// Loads a binary for `arch`, or detects the architecture if that is `None`.
     fn at(path: PathBuf, arch: Option<Arch>) -> Result<Program, String> {
         let bytes = read(&path)?;
         let fits = |arch: &Arch| binary::is_static(&bytes, *arch).is_ok();
@@ -179,7 +178,7 @@ impl Program {
         if self.is_static { Ok(()) } else { Err(format!("{}: {why}", self.path.display())) }
     }
 
-    /// What it prints. Another machine's runs under an emulator.
+    /// Runs the binary and returns its stdout. Other architectures run under QEMU.
     fn run(&self, args: &[&str]) -> Result<Vec<u8>, String> {
         let emulator = format!("qemu-{}-static", self.arch.gnu);
         let mut command = match self.arch.is_here() {
@@ -198,7 +197,7 @@ impl Program {
     }
 }
 
-/// `cargo xtask package`: builds the program, and packs it in each way that was asked for.
+/// Runs `cargo xtask package`: builds the binary and the requested packages.
 pub fn run(root: &Path, words: &[&str]) -> Result<(), String> {
     let wanted = Wanted::read(words)?;
     let source = Source::of(root)?;
@@ -211,7 +210,7 @@ pub fn run(root: &Path, words: &[&str]) -> Result<(), String> {
     pack(root, &folder(root)?, wanted.kinds, (&program, &copyright), &source)
 }
 
-/// Writes packages of a program, with the licences of what it is made of, into a folder.
+/// Writes the packages for a binary, with its licence notices, into a directory.
 fn pack(
     root: &Path,
     into: &Path,
@@ -236,7 +235,7 @@ fn pack(
     Ok(())
 }
 
-/// The certificates of those whom this machine trusts.
+/// Reads this machine's CA certificate bundle.
 fn authorities() -> Result<Vec<u8>, String> {
     let places = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
     let there = places.into_iter().find(|place| Path::new(place).exists());
@@ -248,7 +247,7 @@ fn authorities() -> Result<Vec<u8>, String> {
     })?))
 }
 
-/// As `gzip` does it: `xz` makes a fifth less of it, and takes ten times as long.
+/// Compresses with `gzip`. `xz` output would be a fifth smaller, but takes ten times as long.
 fn gzip(bytes: &[u8]) -> Result<Vec<u8>, String> {
     let mut child = Command::new("gzip")
         .args(["-9", "--no-name", "--stdout"])
@@ -258,7 +257,7 @@ fn gzip(bytes: &[u8]) -> Result<Vec<u8>, String> {
         .map_err(|e| format!("cannot run gzip: {e}"))?;
     let input = child.stdin.take();
     let (written, out) = std::thread::scope(|scope| {
-        // It writes while it reads: who only did one of both would wait for ever.
+        // Write and read concurrently, or the pipes would deadlock.
         let writing = scope.spawn(move || input.map(|mut input| input.write_all(bytes)));
         let out = child.wait_with_output();
         (writing.join(), out)

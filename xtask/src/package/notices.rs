@@ -1,5 +1,5 @@
-//! The licences of everything that is linked into the program. They all ask for their text to go
-//! along with it.
+//! Collects the licences of everything linked into the binary. All require their text to be
+//! distributed with it.
 
 use super::Arch;
 use serde_json::Value;
@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
 
-/// Our licences, then each text once, below the names of the crates that have it.
+/// Returns Synod's licences, then each distinct third-party text under the names of its crates.
 pub fn collect(root: &Path, arch: Arch) -> Result<String, String> {
     let out = Command::new("cargo")
         .args(["metadata", "--format-version", "1", "--locked", "--filter-platform", arch.target])
@@ -20,7 +20,7 @@ pub fn collect(root: &Path, arch: Arch) -> Result<String, String> {
     let mut texts: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let packages = meta["packages"].as_array().into_iter().flatten();
     for package in packages.filter(|p| p["id"].as_str().is_some_and(|id| linked.contains(id))) {
-        // Ours have no source.
+        // Workspace crates have no `source`.
         if package["source"].is_null() {
             continue;
         }
@@ -47,7 +47,7 @@ pub fn collect(root: &Path, arch: Arch) -> Result<String, String> {
     Ok(all)
 }
 
-/// The packages that end up in the program: what `synod` needs when it runs.
+/// Returns the packages linked into the binary: `synod` and its transitive runtime dependencies.
 fn linked(meta: &Value) -> BTreeSet<&str> {
     let nodes = meta["resolve"]["nodes"].as_array().into_iter().flatten();
     let nodes: BTreeMap<&str, &Value> =
@@ -70,7 +70,7 @@ fn linked(meta: &Value) -> BTreeSet<&str> {
     found
 }
 
-/// The texts of a crate's licences and notices.
+/// Reads a crate's licence and notice files.
 fn licences(folder: &Path) -> Result<Vec<String>, String> {
     let words = |e: std::io::Error| format!("{}: {e}", folder.display());
     let mut texts = Vec::new();

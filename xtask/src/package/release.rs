@@ -1,4 +1,4 @@
-//! `cargo xtask release`: every file that a release page carries, in one folder.
+//! `cargo xtask release`: builds all release assets into one directory.
 
 use super::{
     ARCHS, Arch, Kinds, Program, Source, binary, folder, notices, pack, read, sha256, write,
@@ -7,20 +7,20 @@ use std::fmt::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// Whoever has no checkout needs these beside the image.
+/// Files shipped with the image for users without a checkout.
 const AS_THEY_ARE: [&str; 2] = ["deploy/compose.yaml", "deploy/kubernetes.yaml"];
 const NOTES: &str = "NOTES.md";
 const CHECKSUMS: &str = "SHA256SUMS";
-/// The heading in `CHANGELOG.md` of what has no tag yet.
+/// The `CHANGELOG.md` heading for untagged changes.
 const UNRELEASED: &str = "Unreleased";
 
-/// What the words behind `release` ask for.
+/// The parsed arguments of `release`.
 #[derive(Default)]
 struct Wanted<'a> {
     tag: Option<&'a str>,
-    /// To be built.
+    /// Architectures to build.
     archs: Vec<Arch>,
-    /// Programs that are there already.
+    /// Prebuilt binaries.
     programs: Vec<&'a str>,
 }
 
@@ -42,10 +42,10 @@ impl<'a> Wanted<'a> {
     }
 }
 
-/// Makes them in `target/package/release`, and removes what was there.
+/// Builds the assets in `target/package/release`, replacing its contents.
 pub fn run(root: &Path, words: &[&str]) -> Result<(), String> {
     let (wanted, source) = (Wanted::read(words)?, Source::of(root)?);
-    // What can be refused is refused before the builds, which take an hour.
+    // Validate as much as possible before the builds, which take an hour.
     wanted.tag.map(|tag| check_tag(tag, &source)).transpose()?;
     let changes = String::from_utf8_lossy(&read(&root.join("CHANGELOG.md"))?).into_owned();
     let changes = section(&changes, wanted.tag.map_or(UNRELEASED, |_| source.version))?;
@@ -80,7 +80,7 @@ pub fn run(root: &Path, words: &[&str]) -> Result<(), String> {
     write(&into.join(CHECKSUMS), checksums(&into)?.as_bytes())
 }
 
-/// A tag names the sources of one version, and nothing else.
+/// Checks that the tag matches the version and that the checkout is clean.
 fn check_tag(tag: &str, Source { version, revision, .. }: &Source) -> Result<(), String> {
     if tag.strip_prefix('v') != Some(version) {
         return Err(format!("the tag is {tag}, and Cargo.toml has {version}: make them the same"));
@@ -104,7 +104,7 @@ fn check_program(program: &Program, before: &[Program], source: &Source) -> Resu
     }
 }
 
-/// The program without a package, with what a package has beside it.
+/// Writes the standalone binary with its licence notices and debug info.
 fn bare(into: &Path, program: &Program, copyright: &str) -> Result<(), String> {
     let path = into.join(format!("synod-linux-{}", program.arch.name));
     write(&path, &program.bytes)?;
@@ -115,7 +115,7 @@ fn bare(into: &Path, program: &Program, copyright: &str) -> Result<(), String> {
     if debug.exists() { write(&path.with_extension("debug"), &read(&debug)?) } else { Ok(()) }
 }
 
-/// What stands below a heading of the changelog, which may have a date behind its first word.
+/// Returns the changelog section whose heading starts with `title`. A date may follow the title.
 fn section(changes: &str, title: &str) -> Result<String, String> {
     let mut parts = changes.split("\n## ").skip(1).filter_map(|part| part.split_once('\n'));
     let found = parts.find(|(heading, _)| heading.split_whitespace().next() == Some(title));
@@ -124,7 +124,7 @@ fn section(changes: &str, title: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// Links into the repository lead nowhere from a release page, so they become the paths themselves.
+/// Replaces repository links with plain paths, since they would break on a release page.
 fn without_local_links(text: &str) -> String {
     let (mut plain, mut rest) = (String::new(), text);
     while let Some((before, after)) = rest.split_once("](")
@@ -157,7 +157,7 @@ fn notes(changes: &str, source: &Source) -> String {
     )
 }
 
-/// Of all files in a folder, as `sha256sum` writes them.
+/// Returns the checksums of all files in a directory, in `sha256sum` format.
 fn checksums(folder: &Path) -> Result<String, String> {
     let files = std::fs::read_dir(folder).map_err(|e| format!("{}: {e}", folder.display()))?;
     let mut names: Vec<_> = files.flatten().map(|file| file.file_name()).collect();

@@ -1,5 +1,4 @@
-//! A writer of tar archives whose bytes follow from what is put in: names in the order given,
-//! one time for all, and owners by number.
+//! A reproducible tar writer, with entries in insertion order, one timestamp and numeric owners.
 
 use std::collections::BTreeSet;
 
@@ -7,11 +6,11 @@ const BLOCK: usize = 512;
 const FOLDER: u8 = b'5';
 const FILE: u8 = b'0';
 
-/// An archive in the making.
+/// A tar archive being built.
 pub struct Tar {
     bytes: Vec<u8>,
     folders: BTreeSet<String>,
-    /// When everything was changed, seconds since 1970.
+    /// The modification time of all entries, in Unix seconds.
     time: u64,
 }
 
@@ -20,7 +19,7 @@ impl Tar {
         Tar { bytes: Vec::new(), folders: BTreeSet::new(), time }
     }
 
-    /// A folder, and those above it, which are root's.
+    /// Adds a directory and any missing parents, which are owned by root.
     pub fn folder(&mut self, path: &str, mode: u32, owner: u32) {
         if self.folders.contains(path) {
             return;
@@ -30,13 +29,13 @@ impl Tar {
         self.entry(&format!("{path}/"), mode, owner, FOLDER, &[]);
     }
 
-    /// A file of root's, and the folders above it.
+    /// Adds a root-owned file and any missing parent directories.
     pub fn file(&mut self, path: &str, mode: u32, text: &[u8]) {
         self.above(path);
         self.entry(path, mode, 0, FILE, text);
     }
 
-    /// The whole archive.
+    /// Returns the finished archive.
     pub fn finish(mut self) -> Vec<u8> {
         self.bytes.extend([0; 2 * BLOCK]);
         self.bytes
@@ -60,7 +59,7 @@ impl Tar {
         put(136, format!("{:011o}", self.time).as_bytes());
         put(156, &[kind]);
         put(257, b"ustar\x0000");
-        // The sum is taken with spaces in its place.
+        // The checksum is computed with its own field set to spaces.
         put(148, b"        ");
         let sum: u32 = head.iter().map(|b| u32::from(*b)).sum();
         head[148..155].copy_from_slice(format!("{sum:06o}\0").as_bytes());

@@ -1,4 +1,4 @@
-//! A wheel, which pip installs: the program as a command, and the Python client.
+//! Builds a Python wheel with the `synod` command and the Python client.
 
 use super::zip::Zip;
 use super::{Program, Source, read};
@@ -7,22 +7,22 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use sha2::{Digest, Sha256};
 use std::path::Path;
 
-/// The systems that the program runs on, as pip calls them.
+/// Returns the binary's wheel platform tags.
 fn platforms(program: &Program) -> Vec<String> {
     let systems: &[&str] = match program.is_static {
         true => &["manylinux2014", "musllinux_1_1"],
-        // It may need libraries that only a system like this one has.
+        // A dynamic binary may need libraries specific to this system.
         false => &["linux"],
     };
     systems.iter().map(|system| format!("{system}_{}", program.arch.gnu)).collect()
 }
 
-/// The file's name, from which pip reads what it is for.
+/// Returns the wheel's file name, which encodes its platforms.
 pub fn name(program: &Program, source: &Source) -> String {
     format!("synod-{}-py3-none-{}.whl", source.version, platforms(program).join("."))
 }
 
-/// An archive, and the list of its files that goes into it.
+/// A zip archive with its `RECORD` file list.
 struct Wheel {
     zip: Zip,
     record: String,
@@ -35,7 +35,7 @@ impl Wheel {
         self.zip.file(path, mode, text)
     }
 
-    /// The sources of a package in this folder, and those of the packages in it.
+    /// Adds the sources of a Python package and its subpackages.
     fn package(&mut self, python: &Path, package: &str) -> Result<(), String> {
         let folder = python.join(package);
         let files = std::fs::read_dir(&folder).map_err(|e| format!("{}: {e}", folder.display()))?;
@@ -43,7 +43,7 @@ impl Wheel {
         files.sort();
         for file in files {
             let name = format!("{package}/{}", file.file_name().unwrap_or_default().display());
-            // Whoever has run the client has compiled files there, too.
+            // Skip the bytecode left by running the client.
             if file.join("__init__.py").exists() {
                 self.package(python, &name)?;
             } else if file.extension().is_some_and(|e| e == "py" || e == "typed") {
@@ -54,8 +54,8 @@ impl Wheel {
     }
 }
 
-/// The wheel's bytes. `python` is the folder above the Python package, `copyright` has the licences of
-/// all that the program is made of.
+/// Builds the wheel. `python` is the Python package's parent directory, and `copyright` holds the
+/// licence notices for the binary.
 pub fn pack(
     python: &Path,
     program: &Program,
@@ -71,7 +71,7 @@ pub fn pack(
     wheel.file(&about("METADATA"), 0o644, metadata(source).as_bytes())?;
     wheel.file(&about("WHEEL"), 0o644, tags(program).as_bytes())?;
     let record = about("RECORD");
-    // It cannot have its own hash.
+    // `RECORD` cannot contain its own hash.
     let list = format!("{}{record},,\n", wheel.record);
     wheel.zip.file(&record, 0o644, list.as_bytes())?;
     wheel.zip.finish()

@@ -1,27 +1,27 @@
-//! A writer of zip archives whose bytes follow from what is put in: names in the order given, and
-//! one time for all.
+//! A reproducible zip writer, with entries in insertion order and one timestamp.
 
 use super::{date, gzip};
 
-/// What a file is written with: the lowest version that knows the method.
+/// The lowest zip version that supports deflate.
 const VERSION: u16 = 20;
 const DEFLATE: u16 = 8;
-/// Of gzip's format, the bytes before the compressed ones and behind them.
+/// Sizes of gzip's header and trailer.
 const GZIP_HEAD: usize = 10;
 const GZIP_TAIL: usize = 8;
 
-/// An archive in the making.
+/// A zip archive being built.
 pub struct Zip {
     bytes: Vec<u8>,
-    /// What stands at the end: a list of all files.
+    /// The central directory.
     list: Vec<u8>,
     files: u16,
-    /// Time and date as DOS had them.
+    /// Time and date in DOS format.
     time: [u16; 2],
 }
 
 impl Zip {
-    /// `time`, seconds since 1970, is when everything was changed; the format begins in 1980.
+    /// Creates an archive whose entries all have modification time `time`, in Unix seconds. The
+    /// format cannot go earlier than 1980.
     pub fn new(time: u64) -> Zip {
         let time = time.max(315_532_800);
         let (year, month, day) = date((time / 86_400) as i64);
@@ -31,17 +31,17 @@ impl Zip {
         Zip { bytes: Vec::new(), list: Vec::new(), files: 0, time: [clock as u16, day as u16] }
     }
 
-    /// A file with these rights.
+    /// Adds a file with the given permissions.
     pub fn file(&mut self, path: &str, mode: u32, text: &[u8]) -> Result<(), String> {
         let too_large = |_| format!("{path}: the archive would be larger than 4 GiB");
         let packed = gzip(text)?;
         let end = packed.len().checked_sub(GZIP_TAIL).filter(|end| *end > GZIP_HEAD);
-        // Without a name, the head has no more parts.
+        // Without a file name, the gzip header has no optional fields.
         let end = end.filter(|_| packed[3] == 0).ok_or("gzip wrote what is not known here")?;
         let (deflated, sum) = (&packed[GZIP_HEAD..end], &packed[end..end + 4]);
         let at = u32::try_from(self.bytes.len()).map_err(too_large)?;
 
-        // What the file's own head and the list both have.
+        // Fields shared by the local header and the central directory.
         let mut about = Vec::new();
         for number in [VERSION, 0, DEFLATE, self.time[0], self.time[1]] {
             about.extend(number.to_le_bytes());
@@ -63,7 +63,7 @@ impl Zip {
         self.list.extend(b"PK\x01\x02");
         self.list.extend((UNIX | VERSION).to_le_bytes());
         self.list.extend(&about);
-        // No comment, the first disk, nothing known of the text.
+        // No comment, disk 0, no internal attributes.
         self.list.extend([0; 6]);
         self.list.extend(((PLAIN_FILE | mode) << 16).to_le_bytes());
         self.list.extend(at.to_le_bytes());
@@ -72,7 +72,7 @@ impl Zip {
         Ok(())
     }
 
-    /// The whole archive.
+    /// Returns the finished archive.
     pub fn finish(mut self) -> Result<Vec<u8>, String> {
         let at = u32::try_from(self.bytes.len()).map_err(|_| "the archive is larger than 4 GiB")?;
         self.bytes.extend(&self.list);
