@@ -169,7 +169,7 @@ impl<S: Store> Cell<S> {
         // React immediately on reaching the quota, because writes continue until the alarm is
         // raised.
         let over = quota > 0 && size >= quota;
-        let now_over = over && !std::mem::replace(&mut self.duties.over_quota, over);
+        let now_over = !std::mem::replace(&mut self.duties.over_quota, over) && over;
         let lately = |seen| self.now.since(seen) < ALARM_EVERY_MS;
         if !now_over && self.duties.quota_seen.is_some_and(lately) {
             return;

@@ -28,6 +28,7 @@ pub const METRICS: &[Family] = &[
     gauge("synod_build_info", "This program, as labels."),
     gauge("synod_consensus_term", "The present ballot."),
     gauge("synod_consensus_role", "1 for the role that this member has."),
+    gauge("synod_consensus_first_index", "First index of the log that is kept in memory."),
     gauge("synod_consensus_last_index", "Last index of the log."),
     gauge("synod_consensus_persisted_index", "Last index durable here."),
     gauge("synod_consensus_peer_lag_entries", "On a leader: entries a member lacks."),
@@ -132,6 +133,7 @@ impl Handle {
         ];
         let roles = roles.map(|(label, role)| (label, u8::from(consensus.role == role)));
         page.rows("synod_consensus_role", roles);
+        page.number("synod_consensus_first_index", consensus.first);
         page.number("synod_consensus_last_index", consensus.last);
         page.number("synod_consensus_persisted_index", consensus.persisted);
         let lags = consensus.matched.iter();

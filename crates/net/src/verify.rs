@@ -47,8 +47,8 @@ fn is_in_time(certificate: &X509Certificate<'_>, now: UnixTime) -> bool {
 
 /// Checks the extended key usage. A certificate without that extension is valid for any purpose.
 fn is_for(certificate: &X509Certificate<'_>, used: Use) -> bool {
-    let named = certificate.extended_key_usage().ok().flatten().map(|named| named.value.clone());
-    named.is_none_or(|named| {
+    let Ok(named) = certificate.extended_key_usage() else { return false };
+    named.map(|named| named.value).is_none_or(|named| {
         named.any
             || matches!(used, Use::Client) && named.client_auth
             || matches!(used, Use::Server) && named.server_auth

@@ -63,7 +63,7 @@ impl<R: Read> Read for Frames<R> {
         loop {
             if let Some(frame) = &mut self.frame {
                 let count = frame.read(buffer)?;
-                if count > 0 {
+                if count > 0 || buffer.is_empty() {
                     return Ok(count);
                 }
                 let sum = frame.decoder.get_checksum_from_data();

@@ -1,13 +1,13 @@
 //! A member that needs a snapshot while clients write gets the rest from the sender's journal.
 
+use crate::common::http::http;
 use crate::common::{Cluster, block_on, shell};
 use std::time::Duration;
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_testkit::{wait_for, wait_until};
 
 const VALUE_BYTES: usize = 128 << 10;
-/// A node syncs its state after 32 MiB, and then keeps 16 MiB of log in memory. The rest gives
-/// that sync time to finish.
+/// A node syncs its state after 32 MiB, and then keeps 16 MiB of log in memory.
 const SNAPSHOT_MIB: usize = 44;
 /// Enough for the log in memory to move past the snapshot, whenever the last sync was.
 const BACKLOG_MIB: usize = 56;
@@ -33,13 +33,31 @@ fn write(cluster: &Cluster, node: usize, prefix: &str, mib: usize) -> i64 {
     })
 }
 
+/// Returns the `first` or `last` index of a node's log in memory.
+fn log_index(cluster: &Cluster, node: usize, end: &str) -> u64 {
+    let page = http(&cluster.endpoint(node), "GET", "/metrics", "").1;
+    let name = format!("synod_consensus_{end}_index ");
+    page.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok()).expect("the metric")
+}
+
+/// Waits until the entry after `index` has left the node's memory.
+fn wait_for_compaction(cluster: &Cluster, node: usize, index: u64) {
+    wait_for("the log to be compacted", Duration::from_secs(60), || {
+        std::thread::sleep(Duration::from_millis(200));
+        let first = log_index(cluster, node, "first");
+        (first > index + 2).then_some(()).ok_or(format!("it begins at {first}"))
+    });
+}
+
 #[test]
 fn one_snapshot_and_then_the_journal() {
     let mut cluster = Cluster::with_net_and(3, &SETTINGS);
     let leader = cluster.leader();
     let member = (leader + 1) % 3;
     cluster.kill(member);
+    let absent_from = log_index(&cluster, leader, "last");
     write(&cluster, leader, "before", SNAPSHOT_MIB);
+    wait_for_compaction(&cluster, leader, absent_from);
 
     // So that the transfer cannot end before the test has seen it.
     cluster.net().delay(leader, member, Duration::from_millis(100));
@@ -55,7 +73,9 @@ fn one_snapshot_and_then_the_journal() {
         String::from_utf8_lossy(&output.stdout).contains(&shown)
     });
 
+    let snapshot = log_index(&cluster, leader, "last");
     let revision = write(&cluster, leader, "during", BACKLOG_MIB);
+    wait_for_compaction(&cluster, leader, snapshot);
     cluster.net().heal();
     wait_for("the member catches up", Duration::from_secs(60), || {
         let header = cluster.status(member).and_then(|status| status.header);
