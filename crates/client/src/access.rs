@@ -1,4 +1,4 @@
-//! How a client and its servers know each other: certificates, and a user with a password.
+//! Authentication between a client and its servers: TLS certificates, passwords and tokens.
 
 use crate::Error;
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -16,10 +16,10 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Request, Status};
 
-/// A connection whose every request says who asks.
+/// A gRPC channel that attaches credentials to every request.
 pub type Connection = InterceptedService<Channel, Credentials>;
 
-/// See the file's header. The default is for clusters without TLS and users.
+/// TLS settings and credentials for a cluster. The default uses neither.
 #[derive(Clone, Default)]
 pub struct Access {
     tls: Option<CallerTls>,
@@ -28,7 +28,7 @@ pub struct Access {
     inside: Option<Arc<dyn Fn() -> DuplexStream + Send + Sync>>,
 }
 
-/// What each request says of who asks, if anything: made anew for each, as tokens end.
+/// Optional request credentials, generated for each request because tokens expire.
 #[derive(Clone, Default)]
 pub struct Credentials(Option<Arc<dyn Fn() -> Option<MetadataValue<Ascii>> + Send + Sync>>);
 
@@ -38,7 +38,7 @@ impl Credentials {
     }
 }
 
-/// Sensitive text for a header; `None` if no header can hold it.
+/// Builds a sensitive header value, or `None` if `text` is not valid in a header.
 fn header(text: &str) -> Option<MetadataValue<Ascii>> {
     let mut value = text.parse::<MetadataValue<Ascii>>().ok()?;
     value.set_sensitive(true);
@@ -61,13 +61,13 @@ impl Interceptor for Credentials {
     }
 }
 
-/// An endpoint: `host:port`, with a scheme or without, and perhaps who asks there.
+/// A parsed endpoint: `host:port` with an optional scheme and credentials.
 struct Place<'a> {
     /// `host:port`
     address: &'a str,
     /// `name:password`
     user: Option<&'a str>,
-    /// Whether it asks for TLS, or against it.
+    /// Whether the scheme selects TLS; `None` without a scheme.
     tls: Option<bool>,
 }
 
@@ -84,7 +84,7 @@ impl Place<'_> {
     }
 }
 
-/// `host:port` of an endpoint.
+/// Returns the `host:port` part of an endpoint.
 pub fn address_of(endpoint: &str) -> &str {
     Place::read(endpoint).address
 }
@@ -94,49 +94,51 @@ fn basic(user: &str) -> String {
 }
 
 impl Access {
-    /// Speaks TLS with servers whose certificates the authority in `ca` has signed, and shows
-    /// `own`, a certificate and the key to it. All in PEM.
+    /// Enables TLS, trusting the CA in `ca` and presenting `own` (client certificate and key). All
+    /// files are PEM.
     pub fn with_tls(self, ca: &Path, own: Option<(&Path, &Path)>) -> Result<Access, Error> {
         let tls = CallerTls::open(ca, own).map_err(Error::BadEndpoint)?;
         Ok(Access { tls: Some(tls), ..self })
     }
 
-    /// Asks as this user.
+    /// Authenticates as this user.
     pub fn with_user(self, name: &str, password: &str) -> Access {
         let value = header(&basic(&format!("{name}:{password}")));
         let user = Some((name.to_owned(), password.to_owned()));
         Access { credentials: Credentials(Some(Arc::new(move || value.clone()))), user, ..self }
     }
 
-    /// That user's name and password, for a server that wants them traded for a token, as etcd does.
+    /// Returns the user name and password, for servers such as etcd that exchange them for a token.
     pub fn user(&self) -> Option<&(String, String)> {
         self.user.as_ref()
     }
 
-    /// Asks with a token that is made for each request; `None`: nobody has to say who asks.
+    /// Authenticates with a token generated for each request. If `make` returns `None`, no token is
+    /// sent.
     pub fn with_tokens(self, make: impl Fn() -> Option<String> + Send + Sync + 'static) -> Access {
         let make = move || header(&make()?);
         Access { credentials: Credentials(Some(Arc::new(make))), ..self }
     }
 
-    /// Asks a cluster that was made secure by this file, as this user.
+    /// Authenticates as `user` with the cluster file that secures the cluster.
     pub fn with_cluster_file(self, file: &Path, user: &str) -> Result<Access, Error> {
         let tls = Authority::caller(file, user).map_err(Error::BadEndpoint)?;
         Ok(Access { tls: Some(tls), ..self })
     }
 
-    /// Reaches a server in the same process by connections that this makes, whatever the endpoints are.
+    /// Connects to an in-process server through `connect`, ignoring the endpoints.
     pub fn with_inside(self, connect: impl Fn() -> DuplexStream + Send + Sync + 'static) -> Access {
         Access { inside: Some(Arc::new(connect)), ..self }
     }
 
-    /// What a request over plain HTTP has as `authorization`.
+    /// Returns the `authorization` header for HTTP requests.
     pub fn header(&self) -> Option<String> {
         self.credentials.value().and_then(|value| value.to_str().ok().map(str::to_owned))
     }
 
-    /// The same for an address that others have named: who has certificates shows no password
-    /// where no TLS is spoken. An address with a user of its own is asked as that one.
+    /// Returns the `authorization` header for an endpoint supplied by a third party. A client
+    /// configured for TLS sends no credentials to a plaintext endpoint. Credentials in the endpoint
+    /// itself take precedence.
     pub fn header_at(&self, endpoint: &str) -> Option<String> {
         let place = Place::read(endpoint);
         match place.user {
@@ -146,13 +148,13 @@ impl Access {
         }
     }
 
-    /// A connection to the node that this program is a part of, if it is one.
+    /// Connects to the in-process node, if there is one.
     pub(crate) fn connect_inside(&self) -> Option<DuplexStream> {
         self.inside.as_ref().map(|connect| connect())
     }
 
-    /// Connects to `host:port`, `http://host:port` or `https://host:port`; without a scheme TLS is
-    /// spoken if there are certificates.
+    /// Connects to `host:port`, `http://host:port` or `https://host:port`. Without a scheme, uses
+    /// TLS if certificates are configured.
     pub async fn dial(&self, endpoint: &str, protocol: &str) -> io::Result<Stream> {
         let Place { address, tls: wants, .. } = Place::read(endpoint);
         let tls = match (wants, &self.tls) {
@@ -171,7 +173,7 @@ impl Access {
         }
     }
 
-    /// A connection that is made when it is used, with these settings of the transport.
+    /// Creates a connection with the given transport settings that connects on first use.
     pub fn lazily(
         &self,
         endpoint: &str,
@@ -179,7 +181,7 @@ impl Access {
     ) -> Result<Connection, Error> {
         let Place { address, user, tls: wants } = Place::read(endpoint);
         if user.is_some() {
-            // It would stand in messages.
+            // The credentials would leak into error messages.
             let why = format!("the endpoint {address} has a user in it: name users with --user");
             return Err(Error::BadEndpoint(why));
         }
@@ -197,7 +199,7 @@ impl Access {
         }
         let plain = wants != Some(true) && (wants == Some(false) || self.tls.is_none());
         let channel = match plain {
-            // The transport's own connector watches over idle connections.
+            // The transport's default connector applies the TCP keepalive settings.
             true => transport.connect_lazy(),
             false => {
                 let (access, endpoint) = (self.clone(), endpoint.to_owned());

@@ -1,21 +1,21 @@
-//! Pauses between attempts to reach the cluster. They are random, so that clients that lost it together
-//! do not come back in step.
+//! Exponential backoff with jitter, so that clients that lost the cluster together do not reconnect
+//! in lockstep.
 
 use std::time::Duration;
 
-/// The mean of the first pauses.
+/// Initial mean delay.
 const FIRST: Duration = Duration::from_millis(100);
-/// The largest mean.
+/// Maximum mean delay.
 const LONGEST: Duration = Duration::from_secs(1);
 
-/// A random time between half of `mean` and one and a half times `mean`.
+/// Returns a random duration between 0.5 and 1.5 times `mean`.
 pub(crate) fn jittered(mean: Duration) -> Duration {
     let random = getrandom::u32().unwrap_or(u32::MAX / 2);
     mean.mul_f64(0.5 + f64::from(random) / f64::from(u32::MAX))
 }
 
-/// The mean pause after `failures` failed attempts in a row. It doubles each time that all `endpoints`
-/// have been tried, as long as trying all of them once fits into `round`.
+/// Returns the mean delay after `failures` consecutive failures. The delay doubles after each pass
+/// over all `endpoints`, as long as one pass fits into `round`.
 pub(crate) fn mean_pause(failures: u32, endpoints: usize, round: Duration) -> Duration {
     let endpoints = u32::try_from(endpoints).unwrap_or(u32::MAX).max(1);
     let longest = (round / endpoints).clamp(FIRST, LONGEST);

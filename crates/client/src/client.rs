@@ -22,32 +22,31 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
-/// An endpoint that has not answered for so long is not waited for alone.
+/// Delay before a hedged request goes to a second endpoint.
 const HEDGE_AFTER: Duration = Duration::from_millis(500);
 
-/// Sessions that are listed by one call, and the longest answer, bytes: each tells the
-/// keys of all that it holds.
+/// Page size and maximum response size (bytes) for listing sessions. Each session lists the keys of
+/// everything it holds.
 const SESSIONS_AT_ONCE: i64 = 500;
 const SESSIONS_BYTES_MAX: usize = 256 << 20;
 
-/// A client of one cluster. Cheap to clone; it connects when it is used.
+/// A client for one cluster. It is cheap to clone and connects lazily.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) endpoints: Arc<Endpoints>,
 }
 
 impl Client {
-    /// A client of the cluster whose members have these addresses
-    /// (`http://host:port` or `host:port`). Some of them are enough; with all of
-    /// them it outlives any minority. It connects when it is used, on the runtime
-    /// that this is called on.
+    /// Creates a client from member addresses (`http://host:port` or `host:port`). A subset is
+    /// enough; with all members, the client survives the failure of any minority. It connects
+    /// lazily, on the current runtime.
     pub async fn connect<S: AsRef<str>>(
         endpoints: impl IntoIterator<Item = S>,
     ) -> Result<Client, Error> {
         Client::connect_as(endpoints, &Access::default()).await
     }
 
-    /// The same of a cluster with TLS or users.
+    /// Like [`Client::connect`], for a cluster with TLS or authentication.
     pub async fn connect_as<S: AsRef<str>>(
         endpoints: impl IntoIterator<Item = S>,
         access: &Access,
@@ -60,7 +59,7 @@ impl Client {
         Session::open(self.clone(), options, 0).await
     }
 
-    /// Goes on with a session that another process has left ([`Session::leave`]).
+    /// Resumes a session that another process handed over with [`Session::leave`].
     pub async fn resume_session(
         &self,
         left: LeftSession,
@@ -69,8 +68,8 @@ impl Client {
         Session::resume(self.clone(), left, options).await
     }
 
-    /// The same for a program that the owner of another session waits for, by that session's number:
-    /// `SYNOD_SESSION` in the environment of what `synod lock` runs. Deadlocks are found by it.
+    /// Opens a session for a program that the owner of session `within` waits for, which enables
+    /// deadlock detection. `synod lock` passes that ID to its child in `SYNOD_SESSION`.
     pub async fn open_session_within(
         &self,
         options: SessionOptions,
@@ -79,7 +78,7 @@ impl Client {
         Session::open(self.clone(), options, within).await
     }
 
-    /// Whether the holder of this sequencer holds its lock now.
+    /// Checks whether the sequencer's holder still holds the lock.
     pub async fn is_good(&self, sequencer: &Sequencer) -> Result<bool, Error> {
         let check = v1::LockCheckRequest { sequencer: sequencer.to_string() };
         let check = |channel| {
@@ -89,7 +88,7 @@ impl Client {
         Ok(self.again(check).await?.good)
     }
 
-    /// Who holds a lock, and who waits for it.
+    /// Returns a lock's holders and waiters.
     pub async fn describe(&self, name: &str) -> Result<v1::LockDescribeResponse, Error> {
         let name = Bytes::copy_from_slice(name.as_bytes());
         let describe = |channel| {
@@ -99,7 +98,7 @@ impl Client {
         self.again(describe).await
     }
 
-    /// All sessions of the cluster.
+    /// Lists all sessions in the cluster.
     pub async fn sessions(&self) -> Result<Vec<v1::SessionInfo>, Error> {
         let mut all: Vec<v1::SessionInfo> = Vec::new();
         loop {
@@ -118,7 +117,7 @@ impl Client {
         }
     }
 
-    /// An instance of a service reports its own health, for its check of kind `ttl`.
+    /// Reports a service instance's own health to its `ttl` check.
     pub async fn report(
         &self,
         service: &str,
@@ -128,8 +127,8 @@ impl Client {
         self.report_with(service, instance, health.is_ok(), health.err().unwrap_or_default()).await
     }
 
-    /// The same with words also if it is healthy. They are a warning to those who registered it by Consul's
-    /// API.
+    /// Like [`Client::report`], but also takes a message when healthy. For instances registered
+    /// through Consul's API, that message counts as a warning.
     pub async fn report_with(
         &self,
         service: &str,
@@ -146,8 +145,8 @@ impl Client {
         self.again(report).await.map(drop)
     }
 
-    /// Writes a key, if the sequencer is good when the write is agreed on:
-    /// [`Error::Stale`] otherwise, and nothing was written. The revision.
+    /// Writes a key if the sequencer is valid at commit time, and returns the revision. Otherwise
+    /// writes nothing and returns [`Error::Stale`].
     pub async fn put_fenced(
         &self,
         key: &str,
@@ -164,8 +163,8 @@ impl Client {
         Ok(header.map_or(0, |h| h.revision))
     }
 
-    /// Writes a key that lasts as long as a session (or a lease; 0: for good). Like
-    /// every write that sets a key to a value, it may be made twice.
+    /// Writes a key attached to a session or lease (0 for none). The write is retried, so it may be
+    /// applied twice.
     pub async fn put(&self, key: &str, value: impl Into<Bytes>, session: i64) -> Result<(), Error> {
         let (key, value) = (Bytes::copy_from_slice(key.as_bytes()), value.into());
         let put = |channel| {
@@ -176,7 +175,7 @@ impl Client {
         self.again(put).await.map(drop)
     }
 
-    /// The pairs whose keys start with a prefix, in order.
+    /// Returns the key-value pairs under a prefix, in key order.
     pub async fn list(&self, prefix: &str) -> Result<Vec<(Bytes, Bytes)>, Error> {
         let range = synod_coord::prefix_range(prefix.as_bytes());
         let list = |channel| {
@@ -188,12 +187,12 @@ impl Client {
         Ok(found.into_iter().map(|kv| (kv.key, kv.value)).collect())
     }
 
-    /// Follows what is written to a key from now on.
+    /// Watches a key for future writes.
     pub fn follow(&self, key: &str) -> Follower {
         Follower { client: self.clone(), key: key.into(), seen: None, open: None }
     }
 
-    /// The value of a key.
+    /// Returns a key's value.
     pub async fn get(&self, key: &str) -> Result<Option<Bytes>, Error> {
         let key = Bytes::copy_from_slice(key.as_bytes());
         let get = |channel| {
@@ -203,7 +202,7 @@ impl Client {
         Ok(self.again(get).await?.kvs.into_iter().next().map(|kv| kv.value))
     }
 
-    /// Makes a call that may be made twice, at each endpoint until one answers.
+    /// Makes an idempotent call, retrying across endpoints until one responds.
     pub(crate) async fn again<T, F>(&self, call: impl Fn(Connection) -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
@@ -218,8 +217,8 @@ impl Client {
         }
     }
 
-    /// Makes a call that must not be made twice. A learner refuses it without doing anything, so the next
-    /// endpoint is asked.
+    /// Makes a non-idempotent call. Retries only if a learner rejects it, which has no side
+    /// effects.
     pub(crate) async fn once<T, F>(&self, call: impl Fn(Connection) -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
@@ -237,8 +236,8 @@ impl Client {
         }
     }
 
-    /// Makes a call at the endpoint in use, and if that does not answer soon (its process
-    /// may stand still, behind a connection that is well) at the next one, too.
+    /// Calls the current endpoint and, if it is slow, the next one too. A process may be stalled
+    /// behind a healthy connection.
     async fn hedged<T, F>(
         &self,
         call: &impl Fn(Connection) -> F,
@@ -258,7 +257,7 @@ impl Client {
             tokio::select! {
                 done = &mut first => return self.note(number, done),
                 done = second => match self.note(other, done) {
-                    // From now on that one is used.
+                    // Switch to the endpoint that responded.
                     Ok(answer) => {
                         self.endpoints.failed(number);
                         return Ok(answer);
@@ -271,9 +270,8 @@ impl Client {
         self.note(number, first.await)
     }
 
-    /// The answer of one member to a call that may wait for long. When others have found
-    /// that it does not answer, this call is given up, too: a member that is cut off hears
-    /// of nothing, and its connection to us may be well.
+    /// Awaits a long-running call, but abandons it once other calls fail over. A partitioned member
+    /// receives no updates even though our connection to it may be healthy.
     pub(crate) async fn waited<T>(
         &self,
         number: usize,
@@ -287,14 +285,14 @@ impl Client {
         self.note(number, done)
     }
 
-    /// Remembers that an endpoint did not answer.
+    /// Records the call's outcome for the endpoint, failing over if it did not respond.
     pub(crate) fn note<T>(&self, number: usize, done: Result<T, Status>) -> Result<T, Error> {
         done.inspect(|_| self.endpoints.answered(number)).map_err(|status| {
             if is_unanswered(&status) {
                 self.endpoints.failed(number);
                 let name = self.endpoints.name(number);
                 let why = match reason(&status) {
-                    // It never was there, as far as is known.
+                    // This endpoint has never responded, so it may not be a gRPC server.
                     why if why == WENT_AWAY && !self.endpoints.has_answered(number) => {
                         NO_GRPC.to_owned()
                     }
@@ -307,43 +305,43 @@ impl Client {
     }
 }
 
-/// A call was given up because its member is in use no more.
+/// Returns the status for a call abandoned because the client failed over.
 pub(crate) fn elsewhere() -> Status {
     Status::unavailable("others found that it does not answer")
 }
 
-/// Follows the writes of a key.
+/// A watch on the writes to one key.
 pub struct Follower {
     client: Client,
     key: String,
-    /// The revision of the last write that was seen, or from which on it follows.
+    /// Revision of the last write seen, or the revision at which the watch began.
     seen: Option<i64>,
     open: Option<Watching>,
 }
 
-/// A watch at one member.
+/// A watch stream to one member.
 struct Watching {
-    /// The endpoint's number.
+    /// Endpoint index.
     number: usize,
-    /// The stream of requests stays open as long as the watch.
+    /// Keeps the request stream open for the lifetime of the watch.
     _requests: mpsc::Sender<pb::WatchRequest>,
     answers: Streaming<pb::WatchResponse>,
-    /// What came and was not taken.
+    /// Writes received but not yet returned.
     written: VecDeque<KeyValue>,
 }
 
 impl Follower {
-    /// The next value that is written. After an error it may be called again: it goes
-    /// on at another member. Of what was written meanwhile it tells the last.
+    /// Returns the next value written. Calling it again after an error resumes on another member
+    /// and reports only the latest of any missed writes.
     pub async fn next(&mut self) -> Result<Bytes, Error> {
-        // Put back when it has answered.
+        // Restored only on success.
         let mut open = match self.open.take() {
             Some(open) => open,
             None => self.watch().await?,
         };
         loop {
             while let Some(kv) = open.written.pop_front() {
-                // What was read when the watch was opened may come by the watch, too.
+                // The watch may repeat the value read when it was opened.
                 if self.seen.is_none_or(|seen| kv.mod_revision > seen) {
                     self.seen = Some(kv.mod_revision);
                     self.open = Some(open);
@@ -371,7 +369,7 @@ impl Follower {
         let (requests, rx) = mpsc::channel(1);
         let _ = requests.try_send(create);
         let mut request = Request::new(ReceiverStream::new(rx));
-        // A member that knows of no leader ends the watch, instead of hearing nothing.
+        // Make a leaderless member cancel the watch instead of going silent.
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         let answers = WatchClient::new(channel.clone()).watch(request).await;
         let mut answers = self.client.note(number, answers)?.into_inner();
@@ -381,7 +379,7 @@ impl Follower {
         }
         let mut written = VecDeque::new();
         match self.seen {
-            // The watch is there: what was written before it is read, and nothing is missed.
+            // Read only after the watch exists, so that no write falls in between.
             Some(_) => {
                 let get = pb::RangeRequest { key, ..Default::default() };
                 let found = self.client.waited(number, KvClient::new(channel).range(get)).await?;
@@ -393,11 +391,11 @@ impl Follower {
     }
 }
 
-/// A message for one of etcd's writing calls (Put, DeleteRange, Txn), to be done
-/// only while the sequencer is good.
+/// Wraps an etcd write (Put, DeleteRange, Txn) so that it applies only while the sequencer is
+/// valid.
 pub fn fenced<T>(message: T, sequencer: &Sequencer) -> Request<T> {
     let mut request = Request::new(message);
-    // Printable ASCII without blanks (`Sequencer`), so it is a header's value.
+    // A `Sequencer` is printable ASCII without spaces, so it is a valid header value.
     if let Ok(value) = sequencer.to_string().parse() {
         request.metadata_mut().insert("synod-sequencer", value);
     }

@@ -1,4 +1,4 @@
-//! Candidates of elections, leaders, and those who watch them.
+//! Leader election: candidates, leaders and observers.
 
 use crate::backoff::jittered;
 use crate::lock::Acquisitions;
@@ -12,26 +12,25 @@ use synod_etcd_proto::synod::v1::election_client::ElectionClient;
 use tokio::runtime::Handle;
 use tonic::{Code, Status, Streaming};
 
-/// Pause before a call is made again at another endpoint.
+/// Delay before retrying on another endpoint.
 const AFTER_FAILURE: Duration = Duration::from_millis(50);
 
-/// What a candidate says of itself.
+/// A candidate's election parameters.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Candidacy {
-    /// The greatest wins; of equal ones, who stands longer.
+    /// The highest priority wins; ties go to the longest-standing candidate.
     pub priority: i64,
-    /// It is not to be chosen for now.
+    /// Marks the candidate as temporarily ineligible.
     pub failing: bool,
-    /// It wants the office even from a leader that is there, if that has a smaller
-    /// priority.
+    /// Whether to preempt a current leader with a lower priority.
     pub preempts: bool,
-    /// Who stands, for people to read; the session's name if empty.
+    /// Human-readable name; defaults to the session's name if empty.
     pub owner: String,
-    /// What its observers see when it leads.
+    /// Value shown to observers while this candidate leads.
     pub value: Bytes,
 }
 
-/// A candidate of an election.
+/// A candidate in an election.
 pub struct Candidate<'a> {
     session: &'a Session,
     name: String,
@@ -40,16 +39,16 @@ pub struct Candidate<'a> {
     runtime: Handle,
 }
 
-/// Why a leader has to stop.
+/// The reason a leader must stop.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Stop {
-    /// Its session's deadline is near: what it does must have ended by then, for
-    /// others may lead afterwards.
+    /// The session's deadline is near. Work must finish by then, because another candidate may lead
+    /// afterwards.
     Deadline,
-    /// It leads no more, though its session lives: somebody gave the office back by its
-    /// sequencer, or deleted its key. Others may lead already.
+    /// Leadership was revoked although the session is alive: someone resigned with its sequencer or
+    /// deleted its key. Another candidate may already lead.
     Deposed,
-    /// A better candidate, of this name, wants the office: it shall resign.
+    /// The named higher-priority candidate is preempting the leader, which should resign.
     Outranked(String),
 }
 
@@ -87,17 +86,16 @@ impl<'a> Candidate<'a> {
         self.session.client().again(stand).await.map(drop)
     }
 
-    /// Changes whether it may be chosen, while it campaigns or before. (Who leads and
-    /// fails resigns.)
+    /// Sets whether the candidate is ineligible, before or during a campaign. A failing leader
+    /// should resign instead.
     pub async fn set_failing(&self, failing: bool) -> Result<(), Error> {
         self.candidacy().failing = failing;
         self.tell().await
     }
 
-    /// Waits until it has the office. When the call is dropped, the candidate still
-    /// stands: others wait for it to campaign again or to withdraw. Who has resigned
-    /// stands again by this. It returns only while the session is safe, as
-    /// [`Session::lock_with`] does.
+    /// Waits until this candidate is the leader, registering it again if it had resigned. If the
+    /// future is dropped, the candidacy remains, and others wait until it campaigns again or
+    /// withdraws. Like [`Session::lock_with`], succeeds only while the session is safe.
     pub async fn campaign(&self) -> Result<Leadership<'a>, Error> {
         self.tell().await?;
         let (session, client) = (self.session, self.session.client());
@@ -108,7 +106,7 @@ impl<'a> Candidate<'a> {
             value: value.clone(),
             attempt: acquisitions.next(),
         };
-        // The office is a lock: what is not known to be won is given back as one.
+        // Leadership is a lock, so a campaign with an unknown outcome is cleaned up like one.
         let mut unanswered = acquisitions.unanswered(
             client,
             v1::LockAcquireRequest {
@@ -128,12 +126,12 @@ impl<'a> Candidate<'a> {
         let sequencer = won?.parse::<Sequencer>().map_err(bad)?;
         let (name, runtime) = (self.name.clone(), self.runtime.clone());
         let office = Leadership { session, name, sequencer, leads: true, runtime };
-        // Otherwise it is given back in the background.
+        // On failure, dropping `office` resigns in the background.
         session.relied_on().await.then_some(office).ok_or(Error::SessionOver)
     }
 
-    /// Is no candidate any more. (After a candidate that was only dropped, the session
-    /// must not stand in the same election again: that is withdrawn in the background.)
+    /// Withdraws the candidacy. A dropped candidate withdraws in the background instead, so its
+    /// session must not stand in the same election again.
     pub async fn withdraw(mut self) -> Result<(), Error> {
         let done = withdraw(self.session.client(), &self.name, self.session.id()).await;
         self.withdrawn = !matches!(done, Err(Error::Unavailable(_)));
@@ -146,14 +144,14 @@ impl Drop for Candidate<'_> {
         if !self.withdrawn {
             let (client, id) = (self.session.client().clone(), self.session.id());
             let name = std::mem::take(&mut self.name);
-            // If it fails, the candidacy ends with its session.
+            // If this fails, the candidacy ends with the session.
             self.runtime.spawn(async move { withdraw(&client, &name, id).await });
         }
     }
 }
 
-/// Asks until a server has decided; the sequencer. A call that is made again finds its
-/// own place by its number.
+/// Retries until a server decides, and returns the sequencer. The attempt number lets a retry find
+/// its own queue entry.
 async fn ask(
     client: &Client,
     acquisitions: &Acquisitions,
@@ -166,7 +164,7 @@ async fn ask(
         match client.waited(number, elections.campaign(request.clone())).await {
             Ok(answer) => return Ok(answer.into_inner().sequencer),
             Err(Error::Unavailable(_)) => tokio::time::sleep(jittered(AFTER_FAILURE)).await,
-            // It may be the place of a call that was given up a moment ago.
+            // The entry may belong to a call that was just cancelled.
             Err(Error::Refused(s)) if s.code() == Code::AlreadyExists => {
                 if !acquisitions.left(cleaned).await {
                     return Err(Error::Refused(s));
@@ -185,9 +183,8 @@ async fn withdraw(client: &Client, name: &str, session: i64) -> Result<(), Error
     client.again(withdraw).await.map(drop)
 }
 
-/// An office that was won. It is held as long as its session is safe and it was not
-/// given back; who must be sure shows its [`Sequencer`]. Dropping it resigns in the
-/// background.
+/// Leadership of an election, held while the session is safe and until it is resigned. Use its
+/// [`Sequencer`] for fencing. Dropping it resigns in the background.
 pub struct Leadership<'a> {
     session: &'a Session,
     name: String,
@@ -197,17 +194,17 @@ pub struct Leadership<'a> {
 }
 
 impl Leadership<'_> {
-    /// What proves that it leads.
+    /// Returns the sequencer that proves leadership.
     pub fn sequencer(&self) -> &Sequencer {
         &self.sequencer
     }
 
-    /// The fencing token: greater than that of every earlier leader.
+    /// Returns the fencing token, which is greater than that of every earlier leader.
     pub fn token(&self) -> i64 {
         self.sequencer.token
     }
 
-    /// Changes what its observers see: [`Error::Stale`] if it leads no more.
+    /// Updates the value shown to observers. Returns [`Error::Stale`] if leadership was lost.
     pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<(), Error> {
         let (sequencer, value) = (self.sequencer.to_string(), value.into());
         let proclaim = |channel| {
@@ -218,9 +215,8 @@ impl Leadership<'_> {
         self.session.client().again(proclaim).await.map(drop)
     }
 
-    /// Returns, with the reason, when it has to stop: when less than `margin` is left
-    /// before the deadline of its session, which is when it must have ended what it
-    /// does; when the office was taken from it; or when a better candidate wants it.
+    /// Waits until the leader must stop, and returns the reason: less than `margin` remains before
+    /// the session's deadline, leadership was revoked, or a better candidate is preempting it.
     pub async fn must_stop(&self, margin: Duration) -> Stop {
         tokio::select! {
             () = self.session.closer_than(margin) => Stop::Deadline,
@@ -242,17 +238,17 @@ impl Leadership<'_> {
         }
     }
 
-    /// Gives the office back, and is no candidate any more: [`Error::Stale`] if it had
-    /// been lost before.
+    /// Resigns and withdraws the candidacy. Returns [`Error::Stale`] if leadership was already
+    /// lost.
     pub async fn resign(mut self) -> Result<(), Error> {
         let resigned = resign(self.session.client(), &self.sequencer).await;
-        // Otherwise it is tried again in the background.
+        // If unavailable, `Drop` retries in the background.
         self.leads = matches!(resigned, Err(Error::Unavailable(_)));
         resigned
     }
 }
 
-/// A candidate as the rules of [`synod_coord`] take it; they come in order.
+/// Converts a candidate for [`synod_coord`]. Candidates arrive already ordered.
 fn candidate(c: v1::ElectionCandidate) -> synod_coord::Candidate {
     let record = CandidateRecord {
         owner: c.owner,
@@ -268,7 +264,7 @@ impl Drop for Leadership<'_> {
     fn drop(&mut self) {
         if self.leads {
             let (client, s) = (self.session.client().clone(), self.sequencer.clone());
-            // If it fails, the office ends with its session.
+            // If this fails, leadership ends with the session.
             self.runtime.spawn(async move { resign(&client, &s).await });
         }
     }
@@ -284,7 +280,7 @@ async fn resign(client: &Client, sequencer: &Sequencer) -> Result<(), Error> {
         let done = ElectionClient::new(channel).resign(resign).await;
         match client.note(number, done) {
             Ok(_) => return Ok(()),
-            // An earlier try may have done it.
+            // An earlier attempt may have succeeded.
             Err(Error::Stale(_)) if tries > 1 => return Ok(()),
             Err(Error::Unavailable(e)) if tries > 2 * client.endpoints.count() => {
                 return Err(Error::Unavailable(e));
@@ -295,17 +291,17 @@ async fn resign(client: &Client, sequencer: &Sequencer) -> Result<(), Error> {
     }
 }
 
-/// Follows an election.
+/// A watch on an election.
 pub struct Observer {
     client: Client,
     name: String,
-    /// The endpoint's number, and what comes from it.
+    /// Endpoint index and its response stream.
     stream: Option<(usize, Streaming<v1::ElectionObserveResponse>)>,
 }
 
 impl Observer {
-    /// Who leads and who stands: first as it is, then whenever that changes. After an
-    /// error it may be called again: it goes on at another member.
+    /// Returns the leader and candidates: first the current state, then each change. Calling it
+    /// again after an error resumes on another member.
     pub async fn next(&mut self) -> Result<v1::ElectionObserveResponse, Error> {
         let (number, mut stream) = match self.stream.take() {
             Some(open) => open,
@@ -324,7 +320,7 @@ impl Observer {
 }
 
 impl Client {
-    /// Follows who leads, and who stands, in an election.
+    /// Watches an election's leader and candidates.
     pub fn observe(&self, name: &str) -> Observer {
         Observer { client: self.clone(), name: name.into(), stream: None }
     }

@@ -1,4 +1,4 @@
-//! The members that a client knows, and which of them it talks to.
+//! The client's endpoints, and failover between them.
 
 use crate::{Access, Connection, Error};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -6,28 +6,27 @@ use std::time::Duration;
 use tonic::transport::Endpoint;
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(1);
-/// A machine that does not answer for four seconds is given up: its kernel is asked, which
-/// costs a server with many idle connections nothing.
+/// TCP keepalive drops an unresponsive host after four seconds. The kernel answers the probes, so
+/// idle connections cost the server nothing.
 const PROBE_AFTER: Duration = Duration::from_secs(2);
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 const PROBES: u32 = 2;
-/// A process that stands still is found by renewals and hedged calls sooner; by this if there
-/// are none.
+/// HTTP/2 pings detect a stalled process when no renewal or hedged call does so sooner.
 const PING_EVERY: Duration = Duration::from_secs(20);
 const PONG_WITHIN: Duration = Duration::from_secs(2);
 
-/// One channel an endpoint; one of them is in use until it fails.
+/// One channel per endpoint. The current one is used until it fails.
 pub(crate) struct Endpoints {
     channels: Vec<Connection>,
-    /// As they were given.
+    /// The endpoints as configured.
     names: Vec<String>,
     current: AtomicUsize,
-    /// Those that have answered a call.
+    /// Whether each endpoint has ever responded.
     answered: Vec<AtomicBool>,
 }
 
 impl Endpoints {
-    /// Connects to nobody yet. A bare `host:port` is as `access` says.
+    /// Creates lazy channels. `access` decides whether a bare `host:port` uses TLS.
     pub fn new<S: AsRef<str>>(
         endpoints: impl IntoIterator<Item = S>,
         access: &Access,
@@ -53,40 +52,39 @@ impl Endpoints {
         Ok(Endpoints { channels, names, current: AtomicUsize::new(0), answered })
     }
 
-    /// The endpoint of this number, as it was given.
+    /// Returns the endpoint as configured.
     pub fn name(&self, number: usize) -> &str {
         &self.names[number]
     }
 
-    /// That one has answered a call: it is a server of ours.
+    /// Records a response, which proves that the endpoint is a Synod server.
     pub fn answered(&self, number: usize) {
         self.answered[number].store(true, Ordering::Relaxed);
     }
 
-    /// Whether it ever has.
+    /// Returns whether the endpoint has ever responded.
     pub fn has_answered(&self, number: usize) -> bool {
         self.answered[number].load(Ordering::Relaxed)
     }
 
-    /// How many there are.
+    /// Returns the number of endpoints.
     pub fn count(&self) -> usize {
         self.channels.len()
     }
 
-    /// The one in use, and its number for [`Endpoints::failed`].
+    /// Returns the current endpoint and its index for [`Endpoints::failed`].
     pub fn current(&self) -> (usize, Connection) {
         let number = self.current.load(Ordering::Relaxed);
         (number, self.channels[number].clone())
     }
 
-    /// The one that is used when this fails.
+    /// Returns the failover target for endpoint `number`.
     pub fn after(&self, number: usize) -> (usize, Connection) {
         let next = (number + 1) % self.channels.len();
         (next, self.channels[next].clone())
     }
 
-    /// That one did not answer: the next is used from now on, unless another call
-    /// has found that out already.
+    /// Fails over from endpoint `number`, unless another call already has.
     pub fn failed(&self, number: usize) {
         let next = (number + 1) % self.channels.len();
         let _ = self.current.compare_exchange(number, next, Ordering::Relaxed, Ordering::Relaxed);

@@ -1,28 +1,28 @@
-//! Why a call has no result.
+//! Client errors.
 
 use std::fmt;
 use tonic::{Code, Status};
 
-/// Why a call has no result.
+/// An error from a client call.
 #[derive(Clone, Debug)]
 pub enum Error {
-    /// An endpoint is no URL.
+    /// An endpoint is invalid.
     BadEndpoint(String),
-    /// No endpoint answered; whether a write took effect is not known.
+    /// No endpoint responded. A write may or may not have been applied.
     Unavailable(String),
-    /// The lock is not free: somebody else holds it, or it is closed by a lock-delay.
+    /// The lock is held by another session or blocked by a lock-delay.
     Held(String),
-    /// The session is over, and with it what it held.
+    /// The session has ended and lost everything it held.
     SessionOver,
-    /// The session is no candidate in this election.
+    /// The session is not a candidate in this election.
     NoCandidate(String),
     /// The sequencer is stale: its holder has lost the lock. Nothing was written.
     Stale(String),
-    /// A file is not what the writer expected. Nothing was written.
+    /// A file did not match the writer's precondition. Nothing was written.
     Changed(String),
-    /// Another session is this instance of the service.
+    /// Another session has registered this service instance.
     Taken(String),
-    /// Others' caches have not let go of a file in time. Nothing was written.
+    /// Other clients did not invalidate their cached copies of a file in time. Nothing was written.
     Cached(String),
     /// The cluster refused for another reason.
     Refused(Status),
@@ -47,7 +47,7 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// What the server's words begin with where Synod speaks for itself.
+/// Prefix of Synod's own error messages.
 const OWN: &str = "synod: ";
 
 impl From<Status> for Error {
@@ -75,13 +75,13 @@ impl From<Status> for Error {
     }
 }
 
-/// What the transport says of bytes that are not HTTP/2's: an answer in HTTP/1, or TLS's to a request
-/// in the plain.
+/// Transport error for a response that is not HTTP/2: HTTP/1, or a TLS reply to a plaintext
+/// request.
 const FOREIGN: &str = "frame with invalid size";
-/// The same for people.
+/// Error message for an endpoint that does not speak plaintext gRPC.
 pub const NO_GRPC: &str =
     "it does not speak gRPC in the plain: is this an address for clients, and does it want TLS?";
-/// What the transport says of a connection that ended during a call.
+/// Transport errors for a connection that closed during a call.
 const BROKEN: [&str; 5] = [
     "broken pipe",
     "connection reset",
@@ -89,10 +89,10 @@ const BROKEN: [&str; 5] = [
     "connection closed",
     "peer closed connection",
 ];
-/// The same for people.
+/// Error message for a connection that closed during a call.
 pub const WENT_AWAY: &str = "the node went away before it had answered";
 
-/// Why there was no answer: the first cause that is known, or the server's words.
+/// Describes a failed call by its root cause, or else by the server's message.
 pub fn reason(status: &Status) -> String {
     let mut cause = std::error::Error::source(status);
     while let Some(deeper) = cause.and_then(|c| c.source()) {
@@ -107,7 +107,7 @@ pub fn reason(status: &Status) -> String {
     if lower.contains(FOREIGN) {
         return NO_GRPC.into();
     }
-    // It ends what is under way when it is told to stop.
+    // A server that shuts down cancels in-flight calls with this message.
     let stopped = lower.contains("not a result of an error");
     match stopped || BROKEN.iter().any(|broken| lower.contains(broken)) {
         true => WENT_AWAY.into(),
@@ -115,19 +115,19 @@ pub fn reason(status: &Status) -> String {
     }
 }
 
-/// Whether no server decided this: none was reached, the connection broke, or the
+/// Returns whether no server decided the call: none was reachable, the connection broke, or the
 /// cell had no leader in time.
 pub(crate) fn is_unanswered(status: &Status) -> bool {
-    // What the transport reports has a source; what a server says has none.
+    // Transport errors have a source; server errors do not.
     status.code() == Code::Unavailable
         || std::error::Error::source(status).is_some()
         || is_of_learner(status)
 }
 
-/// What a member says that has no vote yet: it has done nothing, and another one can.
+/// Error from a non-voting member. The call had no effect and can be retried elsewhere.
 const LEARNER: &str = "rpc not supported for learner";
 
-/// Whether a learner refused this. etcd's calls say so by the words alone.
+/// Returns whether a learner rejected the call. etcd's API signals this only in the message.
 pub(crate) fn is_of_learner(status: &Status) -> bool {
     status.message().ends_with(LEARNER)
 }

@@ -1,4 +1,4 @@
-//! Small files, and the cache of them.
+//! Small files and their client-side cache.
 
 use crate::backoff::jittered;
 use crate::session::Shared as Life;
@@ -15,32 +15,31 @@ use synod_etcd_proto::synod::v1::file_client::FileClient;
 use synod_etcd_proto::synod::v1::file_event::Kind as EventKind;
 use tonic::{Status, Streaming};
 
-/// Pause before a stream is opened again.
+/// Delay before reopening a stream.
 const AFTER_FAILURE: Duration = Duration::from_millis(100);
-/// How often a stream looks whether other calls have gone to another endpoint.
+/// Interval at which a stream checks whether the client has failed over.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Registrations given up by one call.
+/// Maximum registrations released per call.
 const RELEASES: usize = 128;
 
-/// How a file is written.
+/// Options for writing a file.
 #[derive(Clone, Debug, Default)]
 pub struct SetOptions {
-    /// What must be there: otherwise [`Error::Changed`].
+    /// Precondition. A mismatch returns [`Error::Changed`].
     pub expect: Expect,
-    /// Makes a node that ends with the session of these files.
+    /// Creates a node that is deleted when the session ends.
     pub ephemeral: bool,
-    /// Make the nodes above it that there are not.
+    /// Creates missing parent nodes.
     pub parents: bool,
     /// Write only while the holder of this sequencer holds its lock.
     pub sequencer: Option<Sequencer>,
-    /// For how long to wait for others' caches (by the millisecond, at most a minute);
-    /// `None`: 15 s. Then [`Error::Cached`].
+    /// Time to wait for other clients' caches before failing with [`Error::Cached`]. Millisecond
+    /// resolution, at most a minute; defaults to 15 s.
     pub wait: Option<Duration>,
 }
 
-/// The files of a cluster, read through a cache that stays coherent: a read never tells
-/// what was there before a write that had ended when the read began. Ephemeral nodes,
-/// and listings with one among them, are read from the servers each time.
+/// A cluster's files, read through a coherent cache: a read reflects every write that completed
+/// before it began. Ephemeral nodes, and listings that contain one, are never cached.
 pub struct Files {
     shared: Arc<Shared>,
     listens: tokio::task::JoinHandle<()>,
@@ -49,12 +48,12 @@ pub struct Files {
 struct Shared {
     client: Client,
     session: i64,
-    /// Whether the session is safe.
+    /// Tracks whether the session is safe.
     life: Arc<Life>,
     cache: Mutex<Cache>,
 }
 
-/// A read on its way; dropped, its answer will not count.
+/// An in-flight read. Dropping it discards the response.
 struct Filling<'a> {
     shared: &'a Shared,
     fill: Fill,
@@ -72,8 +71,8 @@ impl Shared {
         self.cache.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// Gives registrations up. What cannot be reached ends with the session, or is
-    /// asked for again by whoever waits for it.
+    /// Releases cache registrations. If that fails, they end with the session, or a waiting writer
+    /// invalidates them again.
     async fn release(&self, registrations: Vec<Registration>) {
         for some in registrations.chunks(RELEASES) {
             let wire = |r: &Registration| v1::FileRegistration {
@@ -91,7 +90,7 @@ impl Shared {
         }
     }
 
-    /// What stands on the stream is given up, and then said to be.
+    /// Evicts the invalidated entry, then acknowledges by releasing its registration.
     fn invalidated(self: &Arc<Shared>, news: v1::FileInvalidation) {
         let Some(r) = news.registration else { return };
         let Ok(path) = r.path.parse() else { return };
@@ -101,7 +100,7 @@ impl Shared {
         tokio::spawn(async move { shared.release(vec![registration]).await });
     }
 
-    /// Hears of writers until the session is over.
+    /// Processes invalidations until the session ends.
     async fn listen(self: Arc<Shared>) {
         loop {
             let (number, channel) = self.client.endpoints.current();
@@ -112,7 +111,7 @@ impl Shared {
         }
     }
 
-    /// One stream, until it ends or other calls have gone to another endpoint.
+    /// Reads one invalidation stream until it ends or the client fails over.
     async fn hear(
         self: &Arc<Shared>,
         number: usize,
@@ -177,7 +176,7 @@ impl Shared {
         Ok(seen)
     }
 
-    /// What a write is about to change is not kept from it by this cache.
+    /// Releases our own cache entries for `path` so that they do not block our write.
     async fn make_way(&self, path: &FilePath) {
         let parent = path.parent().map(Object::children);
         let objects = std::iter::once(Object::contents(path.clone())).chain(parent);
@@ -189,7 +188,7 @@ impl Shared {
     }
 }
 
-/// Returns when other calls have found that this endpoint does not answer.
+/// Waits until the client fails over from endpoint `number`.
 pub(crate) async fn moved(client: &Client, number: usize) {
     while client.endpoints.current().0 == number {
         tokio::time::sleep(LOOK_EVERY).await;
@@ -214,7 +213,7 @@ fn path(text: &str) -> Result<FilePath, Error> {
 }
 
 impl Files {
-    /// The one cache of a session: two would take each other's registrations away.
+    /// Creates a session's only cache. Two caches would release each other's registrations.
     pub(crate) fn new(client: Client, session: i64, life: Arc<Life>, limits: CacheLimits) -> Files {
         let cache = Mutex::new(Cache::new(limits));
         let shared = Arc::new(Shared { client, session, life, cache });
@@ -222,7 +221,7 @@ impl Files {
         Files { shared, listens }
     }
 
-    /// A node; `None` if there is none.
+    /// Returns a node, or `None` if it does not exist.
     pub async fn get(&self, at: &str) -> Result<Option<Node>, Error> {
         match self.shared.read(Object::contents(path(at)?)).await? {
             Cached::Node(node) => Ok(node),
@@ -230,7 +229,7 @@ impl Files {
         }
     }
 
-    /// The children of a node, by name; of the root, for the empty path.
+    /// Lists a node's children by name. The empty path is the root.
     pub async fn list(&self, at: &str) -> Result<Vec<Child>, Error> {
         match self.shared.read(Object::children(path(at)?)).await? {
             Cached::Children(all) => Ok(all),
@@ -238,8 +237,8 @@ impl Files {
         }
     }
 
-    /// The fencing token of who holds the lock of a node, 0: nobody does; `None` if there is no
-    /// such node. A server is asked each time: locks change hands without a word to caches.
+    /// Returns the fencing token of the node's lock holder (0 if unlocked), or `None` if the node
+    /// does not exist. Always queries a server, because lock changes do not invalidate caches.
     pub async fn lock_generation(&self, at: &str) -> Result<Option<i64>, Error> {
         let at = path(at)?.to_string();
         let get = |channel| {
@@ -250,13 +249,13 @@ impl Files {
         Ok(answer.node.map(|node| node.lock_generation))
     }
 
-    /// Writes a node's contents, and makes the node if there is none; its generation.
+    /// Writes a node, creating it if needed, and returns its generation.
     pub async fn set(&self, at: &str, contents: impl Into<Bytes>) -> Result<i64, Error> {
         self.set_with(at, contents, SetOptions::default()).await
     }
 
-    /// The same, if things are as expected. It is not made again when no server
-    /// answers: then its end is not known.
+    /// Like [`Files::set`], with options. The write is not retried: if no server responds, its
+    /// outcome is unknown.
     pub async fn set_with(
         &self,
         at: &str,
@@ -286,8 +285,7 @@ impl Files {
         Ok(self.shared.client.once(set).await?.generation)
     }
 
-    /// Deletes a node without children, if its contents are of this generation (0:
-    /// whatever they are). Like a write, it is not made again.
+    /// Deletes a childless node if its contents have this generation (0 matches any). Not retried.
     pub async fn delete(&self, at: &str, generation: i64) -> Result<(), Error> {
         self.shared.make_way(&path(at)?).await;
         let delete = v1::FileDeleteRequest { path: at.into(), generation, ..Default::default() };
@@ -298,47 +296,47 @@ impl Files {
         self.shared.client.once(delete).await.map(drop)
     }
 
-    /// What happens to a node, its children and its lock from now on.
+    /// Watches a node, its children and its lock.
     pub fn events(&self, at: &str) -> Events {
         self.shared.client.file_events(at)
     }
 
-    /// What the cache has counted.
+    /// Returns cache statistics.
     pub fn stats(&self) -> CacheStats {
         self.shared.cache().stats()
     }
 }
 
 impl Drop for Files {
-    /// What was cached is in writers' way until the session is over: the two end
-    /// together.
+    /// Cached entries block writers until the session ends, so the cache is dropped only with the
+    /// session.
     fn drop(&mut self) {
         self.listens.abort();
     }
 }
 
 impl Client {
-    /// What happens to a file, those below it and its lock from now on.
+    /// Watches a file, its children and its lock.
     pub fn file_events(&self, at: &str) -> Events {
         Events { client: self.clone(), path: at.into(), stream: None, term: 0, next: None }
     }
 }
 
-/// Events of a node. When its server is lost it goes on at another, and begins there
-/// with [`EventKind::Begun`] again; if another member leads by then, that is told before it.
+/// A stream of node events. If its server fails, it resumes on another with a new
+/// [`EventKind::Begun`], preceded by a failover event if the leader has changed.
 pub struct Events {
     client: Client,
     path: String,
     stream: Option<(usize, Streaming<v1::FileEvent>)>,
-    /// The latest ballot that was heard of.
+    /// Highest term seen.
     term: u64,
-    /// What came and is told next.
+    /// Event buffered for the next call.
     next: Option<v1::FileEvent>,
 }
 
 impl Events {
-    /// The next one. An error says that no server answers, or that there can be no such
-    /// node; it may be asked again.
+    /// Returns the next event. Fails if no server responds or the path is invalid; it may be called
+    /// again.
     pub async fn next(&mut self) -> Result<v1::FileEvent, Error> {
         if let Some(event) = self.next.take() {
             return Ok(event);
@@ -360,7 +358,8 @@ impl Events {
         }
     }
 
-    /// What a stream tells; a new one knows of no other leader than its own.
+    /// Inserts a failover event if a new stream begins in a later term, which that stream cannot
+    /// report itself.
     fn told(&mut self, event: v1::FileEvent) -> v1::FileEvent {
         let term = event.header.map_or(0, |h| h.raft_term);
         let before = self.term;

@@ -1,4 +1,4 @@
-//! Whether what a sequencer stands for is still held: by following its key.
+//! Detects the loss of a lock by watching its key.
 
 use crate::backoff::jittered;
 use crate::{Client, Error, Sequencer};
@@ -13,13 +13,12 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-/// Pause before the key is followed at another member.
+/// Delay before retrying the watch on another member.
 const AFTER_FAILURE: Duration = Duration::from_millis(100);
 
 impl Client {
-    /// Returns when the holder of this sequencer holds its lock no more, as the servers
-    /// tell: it was given back, by whomever, or its session ended. As long as no server
-    /// answers it does not return: then the session's deadline counts.
+    /// Waits until the servers report that the sequencer's lock was released or its session ended.
+    /// Does not return while no server responds; rely on the session's deadline in that case.
     pub async fn lost(&self, sequencer: &Sequencer) {
         let key = key_of(&sequencer.name, sequencer.session);
         let place = (sequencer.token, sequencer.session);
@@ -28,8 +27,8 @@ impl Client {
         }
     }
 
-    /// Follows the key at one member: `true` when it is not there by this token, or does
-    /// not belong to this session (somebody wrote over it).
+    /// Watches the key on one member. Returns `true` once it no longer exists with this token, or
+    /// was overwritten and no longer belongs to this session.
     pub(crate) async fn gone(
         &self,
         key: &Bytes,
@@ -42,7 +41,7 @@ impl Client {
         let _ = requests.try_send(pb::WatchRequest { request_union: Some(create) });
         let opened = WatchClient::new(channel.clone()).watch(ReceiverStream::new(rx)).await;
         let mut answers = self.note(number, opened)?.into_inner();
-        // The watch is there before the key is read: nothing is missed between the two.
+        // Read only after the watch exists, so that no change falls in between.
         let created = self.message(number, &mut answers).await?;
         if created.canceled {
             return Ok(false);
@@ -57,7 +56,7 @@ impl Client {
             let news = self.message(number, &mut answers).await?;
             let gone = |e: &synod_etcd_proto::mvccpb::Event| {
                 let kv = e.kv.as_ref();
-                // What is older than the key's making tells of another before it.
+                // Events older than the key's creation concern a previous holder.
                 kv.is_some_and(|kv| kv.mod_revision > token && !holds(kv))
             };
             if news.events.iter().any(gone) {
@@ -69,7 +68,7 @@ impl Client {
         }
     }
 
-    /// The next answer to a watch at one member.
+    /// Returns the next watch response from one member.
     pub(crate) async fn message(
         &self,
         number: usize,

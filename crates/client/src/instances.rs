@@ -1,4 +1,4 @@
-//! Follows who is an instance of which service.
+//! Watches service instances.
 
 use crate::{Client, Error};
 use bytes::Bytes;
@@ -16,44 +16,44 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Streaming};
 
-/// What an instance is depends on pairs below each of these.
+/// Key prefixes that together determine an instance's state.
 const PREFIXES: [&str; 3] = [SERVICES, SILENCES, OFFICES];
 
-/// Changes that follow each other within this time are told at once.
+/// Window in which changes are batched.
 const GATHER: Duration = Duration::from_millis(5);
 
-/// The longest answer, bytes.
+/// Maximum response size in bytes.
 const BYTES_MAX: usize = 256 << 20;
 
-/// Follows the instances of all services.
+/// A watch on the instances of all services.
 pub struct InstanceFollower {
     client: Client,
     open: Option<Following>,
 }
 
-/// A watch at one member.
+/// A watch stream to one member.
 struct Following {
-    /// The endpoint's number.
+    /// Endpoint index.
     number: usize,
-    /// The stream of requests stays open as long as the watch.
+    /// Keeps the request stream open for the lifetime of the watch.
     _requests: mpsc::Sender<pb::WatchRequest>,
     answers: Streaming<pb::WatchResponse>,
-    /// The pairs below [`PREFIXES`].
+    /// Key-value pairs under [`PREFIXES`].
     pairs: BTreeMap<Bytes, KeyValue>,
 }
 
 impl Client {
-    /// Follows the instances of all services.
+    /// Watches the instances of all services.
     pub fn follow_instances(&self) -> InstanceFollower {
         InstanceFollower { client: self.clone(), open: None }
     }
 }
 
 impl InstanceFollower {
-    /// All instances: at first and after an error as they are, then each time after a change.
-    /// An error means that what was told last may be out of date; call this again.
+    /// Returns all instances: immediately on the first call and after an error, otherwise after the
+    /// next change. An error means the last result may be stale; call this again.
     pub async fn next(&mut self) -> Result<Vec<Instance>, Error> {
-        // Put back when it has answered.
+        // Restored only on success.
         let Some(mut open) = self.open.take() else {
             let open = self.open().await?;
             return Ok(self.open.insert(open).instances());
@@ -82,7 +82,7 @@ impl InstanceFollower {
                 ..Default::default()
             })),
         });
-        // In one transaction: all as they were at one revision.
+        // One transaction reads all prefixes at the same revision.
         let read = pb::TxnRequest { success: read.into(), ..Default::default() };
         let read = |channel| {
             let read = read.clone();
@@ -110,7 +110,7 @@ impl InstanceFollower {
             let _ = requests.try_send(pb::WatchRequest { request_union: Some(create) });
         }
         let mut request = Request::new(ReceiverStream::new(rx));
-        // A member that knows of no leader ends the watch, instead of hearing nothing.
+        // Make a leaderless member cancel the watch instead of going silent.
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         let mut watch = WatchClient::new(channel).max_decoding_message_size(BYTES_MAX);
         let answers = self.client.waited(number, watch.watch(request)).await?.into_inner();
@@ -119,10 +119,10 @@ impl InstanceFollower {
 }
 
 impl Following {
-    /// Whether this answer changes anything.
+    /// Applies a watch response and returns whether it had any events.
     fn take(&mut self, answer: pb::WatchResponse) -> Result<bool, Error> {
         if answer.canceled {
-            // Its member has no leader, or what it should begin from is compacted.
+            // The member has no leader, or the start revision was compacted.
             return Err(Error::Unavailable(format!("the watch ended: {}", answer.cancel_reason)));
         }
         let changes = !answer.events.is_empty();

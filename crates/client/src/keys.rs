@@ -1,5 +1,4 @@
-//! Keys that a program has a copy of, and writes that are made only if they are still as it
-//! knows them.
+//! Local mirrors of key ranges, and conditional writes.
 
 use crate::{Client, Error, Sequencer, fenced};
 use bytes::Bytes;
@@ -17,21 +16,21 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Streaming};
 
-/// Keys that are read by one call.
+/// Page size for range reads.
 const KEYS_AT_ONCE: i64 = 1_000;
-/// The longest answer, bytes: so many keys as large as a request may be.
+/// Maximum response size in bytes, sized for a page of maximum-size values.
 const ANSWER_BYTES_MAX: usize = 1 << 30;
 
-/// A key's value, and since when it is there and so.
+/// A key's value and metadata.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
-    /// What is written there.
+    /// The stored value.
     pub value: Bytes,
-    /// The revision at which the key was made: a fencing token.
+    /// Creation revision, usable as a fencing token.
     pub created: i64,
-    /// The revision of its last write.
+    /// Revision of the last write.
     pub modified: i64,
-    /// The session that it ends with, or 0.
+    /// Session that the key is attached to, or 0.
     pub session: i64,
 }
 
@@ -42,23 +41,23 @@ impl Entry {
     }
 }
 
-/// What must be so when a write is agreed on.
+/// A precondition checked when a write commits.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Condition {
-    /// The key was made at this revision; 0: it is not there.
+    /// The key was created at this revision; 0 means it does not exist.
     Created(String, i64),
-    /// The key was last written at this revision; 0: it is not there.
+    /// The key was last written at this revision; 0 means it does not exist.
     Modified(String, i64),
 }
 
-/// One change of a write.
+/// One operation in a write.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// Key, value, and the session that it ends with, or 0.
+    /// Writes a key and value, attached to a session (0 for none).
     Put(String, Bytes, i64),
-    /// The key is deleted.
+    /// Deletes a key.
     Delete(String),
-    /// All keys that begin so are deleted.
+    /// Deletes all keys with this prefix.
     DeleteAll(String),
 }
 
@@ -104,10 +103,9 @@ pub(crate) fn operation(change: Change) -> pb::RequestOp {
 }
 
 impl Client {
-    /// Makes all changes at once, if all conditions hold and the sequencer, if there is one,
-    /// is good ([`Error::Stale`] otherwise). The revision, or `None` if a condition did not
-    /// hold and nothing was written. It is sent once: after [`Error::Unavailable`] nobody
-    /// knows whether it was made.
+    /// Applies all changes atomically if all conditions hold. Returns the revision, or `None` if a
+    /// condition failed and nothing was written. A stale sequencer returns [`Error::Stale`]. The
+    /// request is not retried: after [`Error::Unavailable`] its outcome is unknown.
     pub async fn write_if(
         &self,
         conditions: Vec<Condition>,
@@ -138,7 +136,7 @@ impl Client {
         Ok(done.succeeded.then(|| done.header.map_or(0, |h| h.revision)))
     }
 
-    /// All keys that begin so, as they were at one revision, and that revision.
+    /// Reads all keys under a prefix at one revision, and returns that revision too.
     pub async fn read_all(&self, prefix: &str) -> Result<(i64, BTreeMap<Bytes, Entry>), Error> {
         let (mut at, mut all) = (0, BTreeMap::new());
         let (mut key, end) = (Bytes::copy_from_slice(prefix.as_bytes()), range_end(prefix));
@@ -159,7 +157,7 @@ impl Client {
             if at == 0 {
                 at = found.header.map_or(0, |h| h.revision);
             }
-            // The next key is the last one and a zero byte.
+            // The next possible key is the last key plus a zero byte.
             let last = found.kvs.last().map(|kv| [&kv.key[..], &[0]].concat());
             all.extend(found.kvs.into_iter().map(Entry::of));
             match last {
@@ -169,45 +167,45 @@ impl Client {
         }
     }
 
-    /// A copy of all keys that begin so, which follows what is written.
+    /// Creates a local copy of the keys under a prefix, kept current by a watch.
     pub fn mirror(&self, prefix: &str) -> Mirror {
         let (client, prefix) = (self.clone(), prefix.to_owned());
         Mirror { client, prefix, entries: BTreeMap::new(), revision: 0, open: None }
     }
 }
 
-/// A copy of keys. It is behind the cluster by what is on its way.
+/// A local copy of a key range. It lags the cluster by the events in flight.
 pub struct Mirror {
     client: Client,
     prefix: String,
     entries: BTreeMap<Bytes, Entry>,
-    /// All that was written up to here is in it.
+    /// The copy includes all writes up to this revision.
     revision: i64,
     open: Option<Following>,
 }
 
-/// A watch at one member.
+/// A watch stream to one member.
 struct Following {
-    /// The endpoint's number.
+    /// Endpoint index.
     number: usize,
-    /// The stream of requests stays open as long as the watch.
+    /// Keeps the request stream open for the lifetime of the watch.
     _requests: mpsc::Sender<pb::WatchRequest>,
     answers: Streaming<pb::WatchResponse>,
 }
 
 impl Mirror {
-    /// The keys as they were last heard of.
+    /// Returns the last known entries.
     pub fn entries(&self) -> &BTreeMap<Bytes, Entry> {
         &self.entries
     }
 
-    /// Up to where the copy is complete.
+    /// Returns the revision up to which the copy is complete.
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// Returns when the copy has changed, or was read anew. After an error it may be called
-    /// again: it goes on at another member. Dropping the call loses nothing.
+    /// Waits until the copy changes or is reloaded. Calling it again after an error resumes on
+    /// another member. Cancel-safe.
     pub async fn changed(&mut self) -> Result<(), Error> {
         if self.open.is_none() {
             let (revision, entries) = self.client.read_all(&self.prefix).await?;
@@ -256,7 +254,7 @@ impl Mirror {
         let (requests, rx) = mpsc::channel(1);
         let _ = requests.try_send(pb::WatchRequest { request_union: Some(create) });
         let mut request = Request::new(ReceiverStream::new(rx));
-        // A member that knows of no leader ends the watch, instead of hearing nothing.
+        // Make a leaderless member cancel the watch instead of going silent.
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         let mut watches = WatchClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
         let mut answers = self.client.note(number, watches.watch(request).await)?.into_inner();

@@ -13,20 +13,19 @@
 //! # Ok(()) }
 //! ```
 //!
-//! **Why a crate**: applications link it, and of the server only the rules that both
-//! sides share.
+//! **Why a crate**: applications link it, and it pulls in only the server logic that both sides
+//! share.
 //!
 //! **Invariants**
-//! - [`Session::is_safe`] is never true when the servers may have ended the
-//!   session ([`synod_coord::SessionClock`] has the assumption about clocks; the time
-//!   that a machine was suspended counts).
-//! - A call that was not answered is made again at another endpoint only when it
-//!   does no harm twice (a session opened twice ends by itself); a fenced write is
-//!   not, and its error says that its end is not known.
-//! - [`Files`] reads from its cache only while its session is safe, so no read tells
-//!   what was there before a write that had ended when the read began.
+//! - [`Session::is_safe`] is never true when the servers may have ended the session
+//!   ([`synod_coord::SessionClock`] states the clock assumption; time spent suspended counts).
+//! - An unanswered call is retried on another endpoint only if repeating it is harmless (a
+//!   duplicate session simply expires). A fenced write is not retried, and its error says that the
+//!   outcome is unknown.
+//! - [`Files`] reads from its cache only while its session is safe, so a read reflects every write
+//!   that completed before it began.
 //!
-//! **Must not know**: how the cluster agrees.
+//! **Must not know**: how the cluster reaches consensus.
 
 mod access;
 mod backoff;

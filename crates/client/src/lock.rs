@@ -1,4 +1,4 @@
-//! Locks that are held.
+//! Acquiring and releasing locks.
 
 use crate::backoff::jittered;
 use crate::client::elsewhere;
@@ -15,27 +15,27 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-/// Pause before a call is made again at another endpoint.
+/// Delay before retrying on another endpoint.
 const AFTER_FAILURE: Duration = Duration::from_millis(50);
-/// Calls for one lock that are left waiting at members that did not answer.
+/// Maximum calls per acquisition left pending on unresponsive members.
 const EARLIER_MAX: usize = 64;
-/// How much longer than a caller wants to wait its call may take.
+/// Time by which a call may exceed the caller's timeout.
 const SLACK: Duration = Duration::from_secs(5);
 
-/// How long to wait for a lock.
+/// Timeout for acquiring a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Wait {
-    /// Until it is free, or the session is over.
+    /// Waits until the lock is free or the session ends.
     #[default]
     Forever,
-    /// At most so long (and a few seconds more for a cluster that does not answer).
+    /// Waits at most this long, plus a few seconds if the cluster does not respond.
     AtMost(Duration),
-    /// Not at all.
+    /// Fails immediately if the lock is not free.
     Never,
 }
 
 impl Wait {
-    /// When a call that begins now has waited long enough; `None`: never.
+    /// Returns the deadline for a call that starts now, if any.
     fn until(self) -> Option<Instant> {
         match self {
             Wait::Forever => None,
@@ -44,39 +44,37 @@ impl Wait {
         }
     }
 
-    /// When it is given up, whatever answers or does not: after the call for the lock
-    /// itself, which has better words.
+    /// Returns the hard deadline. It falls just after that of the acquire call, whose error message
+    /// is more useful.
     pub(crate) fn end(self) -> Option<Instant> {
         self.until()?.checked_add(SLACK + AFTER_FAILURE)
     }
 }
 
-/// How a lock is taken.
+/// Options for acquiring a lock.
 #[derive(Clone, Debug, Default)]
 pub struct LockOptions {
-    /// Alone or with others.
+    /// Exclusive or shared.
     pub mode: Mode,
-    /// How long to wait for it.
+    /// Acquisition timeout.
     pub wait: Wait,
-    /// Who asks, for people to read; the session's name if empty.
+    /// Human-readable owner; defaults to the session's name if empty.
     pub owner: String,
-    /// In an election: what the candidate proclaims, for its observers.
+    /// In an election, the value shown to observers.
     pub value: Bytes,
 }
 
-/// A session's calls for locks.
+/// A session's lock acquisitions.
 #[derive(Default)]
 pub(crate) struct Acquisitions {
-    /// The number of the latest: by it a call that is made again finds its own place,
-    /// and never another's.
+    /// Latest attempt number. It lets a retry find its own queue entry and never another call's.
     latest: AtomicU64,
-    /// Those that were given up.
+    /// Cleanup progress of abandoned acquisitions.
     leaving: Arc<watch::Sender<Leaving>>,
 }
 
-/// A lock that was taken. It is held as long as its session is safe and it was
-/// not released; who must be sure shows its [`Sequencer`]. Dropping it releases
-/// it in the background.
+/// An acquired lock, held while its session is safe and until it is released. Use its [`Sequencer`]
+/// for fencing. Dropping it releases the lock in the background.
 pub struct Lock {
     client: Client,
     sequencer: Sequencer,
@@ -84,52 +82,52 @@ pub struct Lock {
     runtime: Handle,
 }
 
-/// Acquisitions that were given up.
+/// Counts of abandoned acquisitions.
 #[derive(Clone, Copy, Default)]
 struct Leaving {
-    /// Not cleaned up after yet.
+    /// Cleanups pending.
     open: usize,
-    /// Cleaned up after.
+    /// Cleanups completed.
     done: u64,
 }
 
 impl Acquisitions {
-    /// Those of a session that goes on: the first finds the place of the last one before, which may hold its lock.
+    /// Continues a resumed session's numbering. The first acquisition reuses the last attempt
+    /// number, so it takes over that queue entry, which may hold the lock.
     pub fn after(count: u64) -> Acquisitions {
         Acquisitions { latest: AtomicU64::new(count.saturating_sub(1)), ..Acquisitions::default() }
     }
 
-    /// How many there were.
+    /// Returns the number of acquisitions so far.
     pub fn count(&self) -> u64 {
         self.latest.load(Ordering::Relaxed)
     }
 
-    /// A number that no acquisition of the session had before.
+    /// Allocates an attempt number that is unique within the session.
     pub fn next(&self) -> u64 {
         self.latest.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// A call that cleans up after itself unless it is answered.
+    /// Returns a guard that cleans up the call unless it is marked as answered.
     pub fn unanswered(&self, client: &Client, request: v1::LockAcquireRequest) -> Unanswered {
         let (client, leaving) = (client.clone(), self.leaving.clone());
         Unanswered { client, request: Some(request), leaving, runtime: Handle::current() }
     }
 
-    /// How many were cleaned up after so far.
+    /// Returns the number of completed cleanups.
     pub fn cleaned(&self) -> u64 {
         self.leaving.borrow().done
     }
 
-    /// Waits until those that were given up are cleaned up after; `false`: there are
-    /// none, and there were none since that many had been. (An answer may have been on
-    /// its way while the last of them was.)
+    /// Waits for pending cleanups. Returns `false` if none is pending and the completed count still
+    /// equals `cleaned`. (A cleanup may have finished while a response was in flight.)
     pub async fn left(&self, cleaned: u64) -> bool {
         let mut leaving = self.leaving.subscribe();
         let now = *leaving.borrow();
         if now.open == 0 {
             return now.done != cleaned;
         }
-        // The sender lives in this value.
+        // Cannot fail: `self` owns the sender.
         let _ = leaving.wait_for(|l| l.open == 0).await;
         true
     }
@@ -164,7 +162,7 @@ impl Acquisitions {
                 Err(Error::Unavailable("the lock's queue could not be entered in time".into()))
             }),
         };
-        // What a server decided needs no cleaning up.
+        // A call that a server decided needs no cleanup.
         if !matches!(done, Err(Error::Unavailable(_))) {
             unanswered.answered();
         }
@@ -174,7 +172,7 @@ impl Acquisitions {
         Ok(Lock { client, sequencer: sequencer.map_err(bad)?, held: true, runtime })
     }
 
-    /// Asks until a server has decided; the sequencer.
+    /// Retries until a server decides, and returns the sequencer.
     async fn ask(
         &self,
         client: &Client,
@@ -196,8 +194,8 @@ impl Acquisitions {
                 biased;
                 done = &mut call => done,
                 () = moved(client, number) => {
-                    // Dropped, it would give its place in the queue up, if its member can
-                    // still do that: a later call takes the place over first.
+                    // Dropping the call could give up our position in the queue, so keep it until a
+                    // retry takes the position over.
                     earlier.truncate(EARLIER_MAX - 1);
                     earlier.push(call);
                     Err(elsewhere())
@@ -213,7 +211,7 @@ impl Acquisitions {
                     }
                     tokio::time::sleep(jittered(AFTER_FAILURE)).await;
                 }
-                // It may be the place of a call that was given up a moment ago.
+                // The entry may belong to a call that was just cancelled.
                 Err(Error::Refused(s)) if s.code() == Code::AlreadyExists => {
                     if !self.left(cleaned).await {
                         return Err(Error::Refused(s));
@@ -225,8 +223,8 @@ impl Acquisitions {
     }
 }
 
-/// A call for a lock of which it is not known how it ended. When its caller waits no
-/// more, the lock must not stay with a session that does not know of it.
+/// Guard for an acquire call with an unknown outcome. If the caller stops waiting, the session must
+/// not hold the lock unknowingly.
 pub(crate) struct Unanswered {
     client: Client,
     request: Option<v1::LockAcquireRequest>,
@@ -235,7 +233,7 @@ pub(crate) struct Unanswered {
 }
 
 impl Unanswered {
-    /// It is known how the call ended.
+    /// Disarms the guard because the outcome is known.
     pub fn answered(&mut self) {
         self.request = None;
     }
@@ -253,9 +251,8 @@ impl Drop for Unanswered {
     }
 }
 
-/// Takes up the call's place, or a new one, to give it up: if the lock comes with it,
-/// by releasing it. It is tried until a server has decided: nobody else would free what the
-/// session holds without knowing.
+/// Takes over the call's queue entry (or creates one) in order to remove it, releasing the lock if
+/// it was granted. Retries until a server decides, because nothing else would free the lock.
 async fn leave(client: &Client, request: v1::LockAcquireRequest) {
     let asking = |channel| {
         let request = request.clone();
@@ -280,28 +277,27 @@ async fn leave(client: &Client, request: v1::LockAcquireRequest) {
 }
 
 impl Lock {
-    /// What proves that it is held.
+    /// Returns the sequencer that proves ownership.
     pub fn sequencer(&self) -> &Sequencer {
         &self.sequencer
     }
 
-    /// The fencing token: of an exclusive lock, greater than that of every earlier
+    /// Returns the fencing token. For an exclusive lock, it is greater than that of every earlier
     /// holder.
     pub fn token(&self) -> i64 {
         self.sequencer.token
     }
 
-    /// Returns when it is held no more, as the servers tell: somebody gave it back by
-    /// its sequencer or deleted its key, or its session ended. It follows the key: what
-    /// it does not tell while no server answers, the session's deadline does.
+    /// Waits until the servers report the lock lost: released with its sequencer, its key deleted,
+    /// or its session ended. While no server responds, rely on the session's deadline instead.
     pub async fn lost(&self) {
         self.client.lost(&self.sequencer).await;
     }
 
-    /// Gives it back: [`Error::Stale`] if it had been lost before.
+    /// Releases the lock. Returns [`Error::Stale`] if it was already lost.
     pub async fn release(mut self) -> Result<(), Error> {
         let released = release(&self.client, &self.sequencer).await;
-        // Otherwise it is tried again in the background.
+        // If unavailable, `Drop` retries in the background.
         self.held = matches!(released, Err(Error::Unavailable(_)));
         released
     }
@@ -311,7 +307,7 @@ impl Drop for Lock {
     fn drop(&mut self) {
         if self.held {
             let (client, sequencer) = (self.client.clone(), self.sequencer.clone());
-            // If it fails, the lock ends with its session.
+            // If this fails, the lock is released when the session ends.
             self.runtime.spawn(async move { release(&client, &sequencer).await });
         }
     }
@@ -327,7 +323,7 @@ async fn release(client: &Client, sequencer: &Sequencer) -> Result<(), Error> {
         let done = LockClient::new(channel).release(release).await;
         match client.note(number, done) {
             Ok(_) => return Ok(()),
-            // An earlier try may have done it: then nobody holds it by this token.
+            // An earlier attempt may have released it, making the token stale.
             Err(Error::Stale(_)) if tries > 1 => return Ok(()),
             Err(Error::Unavailable(e)) if tries > 2 * client.endpoints.count() => {
                 return Err(Error::Unavailable(e));

@@ -1,37 +1,36 @@
-//! Transactions over databases outside the cluster, of which each has prepared its part (`PREPARE
-//! TRANSACTION` in PostgreSQL). The cluster decides, so nobody can lose the decision.
+//! Two-phase commit across external databases (`PREPARE TRANSACTION` in PostgreSQL). The cluster
+//! stores the decision, so it cannot be lost.
 //!
-//! There is a key for the transaction while it is undecided, which ends with the session of whoever
-//! drives it. In the same step as that key goes, a key for each database comes: it says that the
-//! part there is to be committed, and stays until it is. A part with neither key is to be rolled
-//! back, if it belongs to these keys: others' parts may be in the same database. So all transactions
-//! with one prefix in one cluster end their numbers with the same digits, the mark, which is a key
-//! beside theirs.
+//! An undecided transaction has a key attached to the coordinator's session. Committing atomically
+//! replaces it with one key per database, which remains until that database has committed its part.
+//! A prepared part with neither key must be rolled back, but only if it belongs to this prefix and
+//! cluster, since others may share the database. All transaction IDs of one prefix and cluster
+//! therefore end in the same digits, the *mark*, which is stored under the prefix too.
 
 use crate::{Change, Condition, Error, Session};
 use bytes::Bytes;
 use tonic::Status;
 
-/// What the names of prepared parts begin with.
+/// Name prefix of prepared transactions.
 const NAMED: &str = "synod-";
-/// Letters of a database's name: it stands in statements and keys.
+/// Maximum length of a database name, which appears in SQL statements and keys.
 const NAME_MAX: usize = 64;
-/// Digits of a mark: no two are drawn alike.
+/// Hex digits in a mark, enough to avoid random collisions.
 const MARK_DIGITS: usize = 16;
-/// Each failure means that another transaction made the mark, or that somebody deleted it.
+/// Retry limit. Each failure means that the mark was concurrently created or deleted.
 const TRIES_MAX: usize = 10;
 
-/// A transaction that is undecided. Dropped, it is rolled back when its session has ended.
+/// An undecided transaction. If dropped, it is rolled back after its session ends.
 pub struct Outside<'s> {
     session: &'s Session,
-    /// Of its keys.
+    /// Key prefix.
     prefix: String,
     id: String,
     created: i64,
     databases: Vec<String>,
 }
 
-/// The key of a transaction, or of its part in a database.
+/// Returns the key of a transaction, or of its part in `database`.
 pub fn outside_key(prefix: &str, id: &str, database: Option<&str>) -> String {
     match database {
         None => format!("{prefix}{id}"),
@@ -39,19 +38,19 @@ pub fn outside_key(prefix: &str, id: &str, database: Option<&str>) -> String {
     }
 }
 
-/// The key of the mark: the last digits of every transaction's number with this prefix. Who finds none
-/// there makes one.
+/// Returns the key that stores the mark, the ID suffix of all transactions under `prefix`. The
+/// first transaction creates it.
 pub fn outside_mark(prefix: &str) -> String {
     format!("{prefix}mark")
 }
 
-/// A mark as it stands in its key, if it is one.
+/// Parses a mark from its key's value.
 pub fn outside_mark_of(value: &[u8]) -> Option<&str> {
     let is_mark = value.len() == MARK_DIGITS && value.iter().all(u8::is_ascii_hexdigit);
     std::str::from_utf8(value).ok().filter(|_| is_mark)
 }
 
-/// The transaction and the database of a prepared part's name, if it is one.
+/// Parses a prepared part's name into transaction ID and database.
 pub fn outside_part(name: &str) -> Option<(&str, &str)> {
     let (id, database) = name.strip_prefix(NAMED)?.split_once('-')?;
     let is_id = !id.is_empty() && id.bytes().all(|b| b.is_ascii_hexdigit());
@@ -64,8 +63,8 @@ fn is_name(text: &str) -> bool {
 }
 
 impl Session {
-    /// Begins a transaction over other databases. Its keys begin with this prefix, by which
-    /// `synod txn resolve` finds them.
+    /// Begins a transaction across external databases. `synod txn resolve` finds its keys by
+    /// `prefix`.
     pub async fn outside(&self, prefix: &str) -> Result<Outside<'_>, Error> {
         let mark_key = outside_mark(prefix);
         for _ in 0..TRIES_MAX {
@@ -102,8 +101,8 @@ impl Session {
 }
 
 impl Outside<'_> {
-    /// The name by which a database is to prepare its part: `PREPARE TRANSACTION 'NAME'`. Databases
-    /// are called as `synod txn resolve --name` calls them: letters, digits, `_` and `-`.
+    /// Adds a database and returns the name for its `PREPARE TRANSACTION 'NAME'`. `database` must
+    /// match `synod txn resolve --name`: letters, digits, `_` and `-`.
     pub fn part(&mut self, database: &str) -> Result<String, Error> {
         if !is_name(database) {
             let why = format!("{database:?} must be letters, digits, _ and -, {NAME_MAX} at most");
@@ -113,9 +112,9 @@ impl Outside<'_> {
         Ok(format!("{NAMED}{}-{database}", self.id))
     }
 
-    /// Decides that all parts are done, together with these changes of keys. Call it once each
-    /// database has prepared its part. `false`: it was too late, roll back. After an error nobody
-    /// knows: leave the parts to `synod txn resolve`.
+    /// Records the commit decision atomically with `changes`. Call it after every database has
+    /// prepared its part. `false` means it was too late: roll back. After an error the outcome is
+    /// unknown: leave the parts to `synod txn resolve`.
     pub async fn commit(&self, mut changes: Vec<Change>) -> Result<bool, Error> {
         let open = outside_key(&self.prefix, &self.id, None);
         changes.push(Change::Delete(open.clone()));
@@ -126,13 +125,13 @@ impl Outside<'_> {
         Ok(self.session.client().write_if(open, changes, None).await?.is_some())
     }
 
-    /// A database has committed its part: nobody needs to know the decision for it any more.
+    /// Deletes the decision record for a database that has committed its part.
     pub async fn is_done(&self, database: &str) -> Result<(), Error> {
         let key = outside_key(&self.prefix, &self.id, Some(database));
         self.session.client().write_if(Vec::new(), vec![Change::Delete(key)], None).await.map(drop)
     }
 
-    /// Decides that nothing is done. Then roll back.
+    /// Records the abort decision. Roll back the prepared parts afterwards.
     pub async fn roll_back(self) -> Result<(), Error> {
         let key = outside_key(&self.prefix, &self.id, None);
         self.session.client().write_if(Vec::new(), vec![Change::Delete(key)], None).await.map(drop)

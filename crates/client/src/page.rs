@@ -1,14 +1,14 @@
-//! Pages of a node, over HTTP/1.1.
+//! Minimal HTTP/1.1 client for a node's HTTP endpoints.
 
 use crate::{Access, WENT_AWAY, address_of};
 use std::io::{Error, Result};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// An answer: its status, its head and its bytes.
+/// An HTTP response: status, head and body.
 pub type Page = (u16, String, Vec<u8>);
 
 impl Access {
-    /// Asks a node for a page.
+    /// Sends a GET request to a node.
     pub async fn get(&self, url: &str, path: &str) -> Result<Page> {
         let who = self.header_at(url).map(|who| format!("Authorization: {who}\r\n"));
         let (who, address) = (who.unwrap_or_default(), address_of(url));
@@ -19,7 +19,7 @@ impl Access {
     }
 }
 
-/// Asks whoever is at the other end for a page. `who`: a line of the request's head, or none.
+/// Sends a GET request over `stream`. `who` is an extra header line, or empty.
 pub async fn read_page(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     address: &str,

@@ -1,4 +1,4 @@
-//! Resources of the cluster's machines, for programs that are no jobs.
+//! Machine resource grants for programs that do not run as jobs.
 
 use crate::backoff::jittered;
 use crate::{Client, Error, GpuShare, ResourceGrant, ResourceNeeds, Session};
@@ -9,41 +9,41 @@ use synod_etcd_proto::synod::v1::resource_client::ResourceClient;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-/// Pause before a call is made again at another endpoint.
+/// Delay before retrying on another endpoint.
 const AFTER_FAILURE: Duration = Duration::from_millis(50);
 
-/// How resources are asked for.
+/// Options for acquiring resources.
 #[derive(Clone, Debug, Default)]
 pub struct ResourceOptions {
-    /// What, all of one machine.
+    /// Required resources, all on one machine.
     pub needs: ResourceNeeds,
-    /// For how long; `None`: until there is room, or the session is over.
+    /// Timeout. `None` waits until capacity is available or the session ends.
     pub wait: Option<Duration>,
-    /// Among whom the cluster is shared fairly; empty: `default`.
+    /// Fair-share queue; `default` if empty.
     pub queue: String,
-    /// 0 to 100: who comes first in a queue; `None`: 50.
+    /// Priority within the queue, 0 to 100; defaults to 50.
     pub priority: Option<u32>,
-    /// Who asks, for people to read; the session's name if empty.
+    /// Human-readable owner; defaults to the session's name if empty.
     pub owner: String,
 }
 
-/// Resources that a session has. They are its own as long as it is safe and they were not
-/// released. Dropping it releases them in the background.
+/// Resources granted to a session, held while it is safe and until they are released. Dropping the
+/// grant releases them in the background.
 pub struct Grant {
-    /// The node whose machine has them.
+    /// Node that provides the resources.
     pub node: String,
     /// GPUs, or shares of them.
     pub gpus: Vec<GpuShare>,
-    /// Ports, in the order in which they were asked for.
+    /// Ports, in request order.
     pub ports: Vec<u32>,
-    /// The fencing token: greater than that of whoever had any of it before.
+    /// Fencing token, greater than that of every earlier holder of any of these resources.
     pub token: i64,
     key: String,
-    /// Releases it.
+    /// Releases the grant on drop.
     asked: Asked,
 }
 
-/// What a session has asked for, and perhaps got.
+/// Guard for a resource request that may have been granted.
 struct Asked {
     client: Client,
     session: i64,
@@ -56,7 +56,7 @@ impl Drop for Asked {
     fn drop(&mut self) {
         if self.open {
             let (client, session, attempt) = (self.client.clone(), self.session, self.attempt);
-            // If it fails, it ends with its session.
+            // If this fails, the request ends with the session.
             self.runtime.spawn(async move { release(&client, session, attempt).await });
         }
     }
@@ -73,12 +73,12 @@ async fn release(client: &Client, session: i64, attempt: u64) -> Result<(), Erro
 }
 
 impl Session {
-    /// Takes resources of one machine, as soon as there is room: [`Error::Held`] if that took
-    /// too long. When the call is dropped, nothing is asked for any more.
+    /// Acquires resources on one machine once capacity is available. Returns [`Error::Held`] on
+    /// timeout. Dropping the future cancels the request.
     pub async fn acquire_resources(&self, options: ResourceOptions) -> Result<Grant, Error> {
         let taking = async {
             let grant = self.ask_for(options).await?;
-            // Otherwise it is released in the background.
+            // On failure, dropping `grant` releases it in the background.
             self.relied_on().await.then_some(grant).ok_or(Error::SessionOver)
         };
         tokio::select! {
@@ -126,7 +126,7 @@ impl Session {
                     tokio::time::sleep(jittered(AFTER_FAILURE)).await;
                 }
                 Err(e) => {
-                    // A server has decided: there is nothing to release.
+                    // A server rejected the request, so there is nothing to release.
                     asked.open = false;
                     return Err(e);
                 }
@@ -138,14 +138,14 @@ impl Session {
 }
 
 impl Grant {
-    /// The key that stands for it in the keyspace, created at the revision that is the token: a
-    /// transaction that compares this writes only while nobody else can have the resources.
+    /// Returns the grant's key, whose creation revision is the token. A transaction that compares
+    /// that revision writes only while the grant is held.
     pub fn key(&self) -> &str {
         &self.key
     }
 
-    /// Returns when it is there no more, as the servers tell. As long as no server answers, the
-    /// session's deadline counts.
+    /// Waits until the servers report the grant lost. While no server responds, rely on the
+    /// session's deadline instead.
     pub async fn lost(&self) {
         let key = Bytes::copy_from_slice(self.key.as_bytes());
         while !matches!(self.asked.client.gone(&key, (self.token, 0)).await, Ok(true)) {
@@ -153,17 +153,17 @@ impl Grant {
         }
     }
 
-    /// Gives it back.
+    /// Releases the resources.
     pub async fn release(mut self) -> Result<(), Error> {
         let done = release(&self.asked.client, self.asked.session, self.asked.attempt).await;
-        // Otherwise it is tried again in the background.
+        // On error, `Drop` retries in the background.
         self.asked.open = done.is_err();
         done
     }
 }
 
 impl Client {
-    /// All resources that sessions have or wait for.
+    /// Lists all granted and pending resource requests.
     pub async fn grants(&self) -> Result<Vec<ResourceGrant>, Error> {
         let list = |channel| async move {
             ResourceClient::new(channel).list(v1::ResourceListRequest {}).await

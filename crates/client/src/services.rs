@@ -1,4 +1,4 @@
-//! Services: their instances, and which of them are active.
+//! Service registration, discovery and failover.
 
 use crate::{Client, Error};
 use std::time::Duration;
@@ -6,27 +6,26 @@ use synod_coord::{Instance, InstanceRecord, ServiceMode};
 use synod_etcd_proto::synod::v1;
 use synod_etcd_proto::synod::v1::service_client::ServiceClient;
 
-/// How many instances a service has.
+/// Instance counts of a service.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ServiceHealth {
-    /// Those that clients are to be sent to.
+    /// Instances that should receive traffic.
     pub active: u32,
-    /// Those that could serve.
+    /// Instances able to serve.
     pub healthy: u32,
-    /// All.
+    /// All instances.
     pub instances: u32,
 }
 
-/// Instances of one answer: it stays below the usual limit of 4 MiB.
+/// Page size that keeps a response under gRPC's default limit of 4 MiB.
 const INSTANCES_AT_ONCE: i64 = 1_000;
 
 impl Client {
-    /// Makes a session an instance of a service, or changes what is known of it as one
-    /// (all of the record but its time, which is the server's); it is one as long as the
-    /// session lasts. [`Error::Taken`] if another session is this instance.
+    /// Registers or updates a service instance for the lifetime of `session`. The server sets the
+    /// record's timestamp. Returns [`Error::Taken`] if another session has registered the instance.
     ///
-    /// In mode active/passive an instance that is healthy contends for the lock
-    /// `synod/office/SERVICE`; its holder is active, and tells so with the lock's token.
+    /// In active/passive mode, healthy instances contend for the lock `synod/office/SERVICE`. The
+    /// holder is active, and reports that with the lock's token.
     pub async fn register(
         &self,
         service: &str,
@@ -57,7 +56,7 @@ impl Client {
         self.again(register).await.map(drop)
     }
 
-    /// All instances, or those of one service, as the whole cluster has them.
+    /// Lists the instances of one service, or of all services, across the cluster.
     pub async fn instances(&self, service: Option<&str>) -> Result<Vec<Instance>, Error> {
         let (mut all, mut after) = (Vec::new(), String::new());
         loop {
@@ -74,7 +73,7 @@ impl Client {
         }
     }
 
-    /// How many instances of a service there are, and how they are.
+    /// Returns a service's instance counts by health.
     pub async fn service_health(&self, service: &str) -> Result<ServiceHealth, Error> {
         let health = |channel| {
             let health = v1::ServiceHealthRequest { service: service.into() };
@@ -84,8 +83,8 @@ impl Client {
         Ok(ServiceHealth { active: r.active, healthy: r.healthy, instances: r.instances })
     }
 
-    /// Asks the active instance of a service to leave the office to another (to `to`, if
-    /// it is given), and waits until that has followed: its name and its token.
+    /// Asks a service's active instance to hand over (to `to`, if given). Waits for the successor
+    /// and returns its name and token.
     pub async fn failover(
         &self,
         service: &str,
@@ -97,8 +96,7 @@ impl Client {
             to: to.unwrap_or_default().into(),
             wait_ms: u64::try_from(within.as_millis()).unwrap_or(u64::MAX).max(1),
         };
-        // It is not made twice, since that might move it twice: first a call that may,
-        // to find a member that answers.
+        // A retry could fail over twice, so first find a responsive member with an idempotent call.
         self.service_health(service).await?;
         let (number, channel) = self.endpoints.current();
         let done = ServiceClient::new(channel).failover(failover).await;

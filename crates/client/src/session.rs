@@ -1,4 +1,4 @@
-//! Sessions that are kept alive.
+//! Sessions and their keep-alive loop.
 
 use crate::backoff::{jittered, mean_pause};
 use crate::election::{Candidacy, Candidate};
@@ -15,30 +15,30 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-/// Longer than anybody waits, and short enough to be added to any time.
+/// Effectively infinite, but small enough to add to any instant without overflow.
 const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 86_400);
-/// A sleep does not see that the machine was suspended: none is longer.
+/// Maximum single sleep, because timers do not count time spent suspended.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Pause between two checks for a renewal that changed no state.
+/// Polling interval for renewals that do not change the session's state.
 const AFTER_FAILURE: Duration = Duration::from_millis(100);
 const NO_ANSWER: &str = "the stream ended without an answer";
 
-/// What a session is like.
+/// Options for opening a session.
 #[derive(Clone, Debug)]
 pub struct SessionOptions {
-    /// What its owner calls itself, for people to read.
+    /// Human-readable name of the owner.
     pub name: String,
-    /// Time to live: for how long the servers keep it without a sign of life.
+    /// Time for which the servers keep the session without a renewal.
     pub ttl: Duration,
-    /// For how long its locks stay closed when it was lost (not when they were
-    /// given back). Sequencers protect what checks them; this, what does not.
+    /// Time for which the session's locks stay blocked after it expires (not after a release).
+    /// Protects resources that do not check sequencers.
     pub lock_delay: Duration,
-    /// For how long a session in jeopardy is not given up.
+    /// Time for which a session in jeopardy keeps trying to renew.
     pub grace: Duration,
-    /// How often it is renewed at least, if more often than it must be: for those who
-    /// judge by the rhythm of its renewals whether this process lives.
+    /// Maximum renewal interval, for failure detectors that judge liveness by the timing of
+    /// renewals.
     pub heartbeat: Option<Duration>,
-    /// How much of the cluster's files it caches.
+    /// Limits of the file cache.
     pub cache: CacheLimits,
 }
 
@@ -56,22 +56,22 @@ impl Default for SessionOptions {
 }
 
 impl SessionOptions {
-    /// The defaults: 12 s to live, 45 s of grace, no lock-delay.
+    /// Returns the defaults: 12 s TTL, 45 s grace period, no lock-delay.
     pub fn named(name: &str) -> SessionOptions {
         SessionOptions { name: name.into(), ..SessionOptions::default() }
     }
 }
 
-/// A session that a process has left as it is, so that another one can go on with it.
+/// A detached session that another process can resume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LeftSession {
-    /// Its number.
+    /// Session ID.
     pub id: i64,
-    /// How often it has asked for locks.
+    /// Number of lock acquisitions so far.
     pub acquisitions: u64,
 }
 
-/// A session. What it holds is held as long as it is [`SessionState::Safe`].
+/// A session. Its locks and other holdings are valid while it is [`SessionState::Safe`].
 pub struct Session {
     client: Client,
     id: i64,
@@ -91,22 +91,22 @@ fn clock_of(options: &SessionOptions, sent_ms: u64, ttl_s: i64) -> SessionClock 
     }
 }
 
-/// The machine's time since it was started, the time that it was suspended among it: the
-/// servers count that, too. (Tokio's clock stands still meanwhile.)
+/// Returns the time since boot, including time spent suspended, which the servers count but Tokio's
+/// clock does not.
 fn since_boot() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     Duration::new(now.tv_sec as u64, now.tv_nsec as u32)
 }
 
-/// Milliseconds since the machine was started, the same in all its processes; the time
-/// that it was suspended counts.
+/// Returns the milliseconds since boot, including time spent suspended. All processes on a machine
+/// share this clock.
 pub fn since_boot_ms() -> u64 {
     since_boot().as_millis() as u64
 }
 
-/// What the session's tasks share.
+/// State shared by the session's tasks.
 pub(crate) struct Shared {
-    /// By [`since_boot`].
+    /// Start time, measured by [`since_boot`].
     begun: Duration,
     clock: Mutex<SessionClock>,
     state: watch::Sender<SessionState>,
@@ -123,14 +123,13 @@ impl Shared {
 
     /// See [`Session::is_safe`].
     pub fn is_safe(&self) -> bool {
-        // A task that tells of changes may be late: this thread may have been paused.
+        // Check the clock too: after a process pause, the task that updates the state may lag.
         let now = self.now_ms();
         let clock = self.clock();
         clock.state() == SessionState::Safe && now < clock.deadline_ms()
     }
 
-    /// Returns at this time of the session's clock, soon after it if the machine was
-    /// suspended.
+    /// Sleeps until `ms` on the session's clock, or slightly longer after a suspend.
     async fn until(&self, ms: u64) {
         loop {
             let left = Duration::from_millis(ms.saturating_sub(self.now_ms()));
@@ -152,7 +151,7 @@ impl Shared {
             }
             tokio::select! {
                 () = self.until(stop) => {}
-                // The servers may have ended it long before its deadline.
+                // The servers may end the session long before its deadline.
                 _ = state.changed() => {}
             }
         }
@@ -163,7 +162,8 @@ impl Shared {
         (self.clock().ttl_ms() / 10).min(500)
     }
 
-    /// Returns when the session is safe, for long enough to begin something, or (`false`) over.
+    /// Waits until the session is safe with enough margin to start work. Returns `false` if it
+    /// expires.
     pub async fn relied_on(&self) -> bool {
         let mut state = self.state.subscribe();
         let margin = self.kill_margin_ms();
@@ -171,7 +171,7 @@ impl Shared {
             if *state.borrow_and_update() == SessionState::Expired {
                 return false;
             }
-            // A renewal just after the deadline may be told by no change.
+            // A renewal just after the deadline may not trigger a state change.
             let _ = tokio::time::timeout(AFTER_FAILURE, state.changed()).await;
         }
         true
@@ -197,11 +197,11 @@ impl Session {
             within,
         };
         let begun = since_boot();
-        // One that was opened without our knowing ends by itself.
+        // Safe to retry: an orphaned session simply expires.
         let opening = |channel| {
             let open = open.clone();
             async move {
-                // When this call was sent, of several: the session lives from its answer.
+                // Record the send time per attempt: the TTL counts from the one that succeeds.
                 let sent_ms = (since_boot() - begun).as_millis() as u64;
                 let opened = SessionClient::new(channel).open(open).await;
                 opened.map(|answer| answer.map(|opened| (sent_ms, opened)))
@@ -213,7 +213,7 @@ impl Session {
         Ok(Session::begin(client, left, begun, clock, options.cache))
     }
 
-    /// Goes on with a session that another process has left.
+    /// Resumes a session that another process detached.
     pub(crate) async fn resume(
         client: Client,
         left: LeftSession,
@@ -254,92 +254,91 @@ impl Session {
         Session { client, id, shared, alive, acquisitions, cache, files: OnceLock::new() }
     }
 
-    /// Leaves it as it is: whoever goes on with it has what is bound to it, if he comes before its time is over.
+    /// Detaches without closing the session. A process that resumes it before it expires keeps
+    /// everything attached to it.
     pub fn leave(self) -> LeftSession {
         LeftSession { id: self.id, acquisitions: self.acquisitions.count() }
     }
 
-    /// Its number: a lease, to which keys can be bound.
+    /// Returns the session ID, which is also a lease ID for attaching keys.
     pub fn id(&self) -> i64 {
         self.id
     }
 
-    /// Whether what it holds can be relied on at this moment.
+    /// Returns whether the session's holdings can be relied on right now.
     pub fn is_safe(&self) -> bool {
         self.shared.is_safe()
     }
 
-    /// The cluster's files, read through the session's cache. It must be called on a
+    /// Returns the cluster's files, read through the session's cache. Must be called within a Tokio
     /// runtime.
     pub fn files(&self) -> &Files {
         let open = || Files::new(self.client.clone(), self.id, self.shared.clone(), self.cache);
         self.files.get_or_init(open)
     }
 
-    /// What was last told of it, and how that changes. Who is about to do something
-    /// asks [`Session::is_safe`].
+    /// Subscribes to the last reported state. Check [`Session::is_safe`] before acting on it.
     pub fn state(&self) -> watch::Receiver<SessionState> {
         self.shared.state.subscribe()
     }
 
-    /// Until when it is safe without another answer from the cluster.
+    /// Returns the time until which the session is safe without another renewal.
     pub fn deadline(&self) -> Instant {
         let deadline = self.shared.clock().deadline_ms();
         Instant::now() + Duration::from_millis(deadline.saturating_sub(self.shared.now_ms()))
     }
 
-    /// Returns when less than `margin` is left before the deadline, or the session is
-    /// known to be safe no more: when what takes as long to stop must be stopped.
+    /// Waits until less than `margin` remains before the deadline, or the session is no longer
+    /// safe. Work that takes `margin` to stop must be stopped then.
     pub async fn closer_than(&self, margin: Duration) {
         self.shared.closer_than(margin.as_millis() as u64).await;
     }
 
-    /// A margin in which a process can be killed: a tenth of the time to live, at
-    /// most half a second.
+    /// Returns the time reserved for killing a process: a tenth of the TTL, at most 500 ms.
     pub fn kill_margin(&self) -> Duration {
         Duration::from_millis(self.shared.kill_margin_ms())
     }
 
-    /// Until when, by [`since_boot_ms`], a process may run that relies on the session, if
-    /// nothing more is heard of that: as long as it is safe, less the time that it takes to kill.
+    /// Returns the time, by [`since_boot_ms`], until which a dependent process may run without
+    /// another renewal: the deadline minus the time to kill it.
     pub fn may_run_until_ms(&self) -> u64 {
-        // This clock first: a pause between the two makes the time shorter.
+        // Read this clock first, so that a pause between the two reads only shortens the result.
         let now = since_boot_ms();
         let left = self.deadline().saturating_duration_since(Instant::now());
         let left = left.saturating_sub(self.kill_margin() / 2);
-        // The servers may have ended the session long before its deadline.
+        // The servers may end the session long before its deadline.
         let left = if self.is_safe() { left } else { Duration::ZERO };
         now + left.as_millis() as u64
     }
 
-    /// Returns when the session is in jeopardy or over.
+    /// Waits until the session is in jeopardy or has ended.
     pub async fn in_doubt(&self) {
         let mut state = self.state();
-        // The sender lives in this session.
+        // Cannot fail: `self` owns the sender.
         let _ = state.wait_for(|s| *s != SessionState::Safe).await;
     }
 
-    /// Returns when the session is over.
+    /// Waits until the session has ended.
     pub async fn over(&self) {
         let mut state = self.state();
         let _ = state.wait_for(|s| *s == SessionState::Expired).await;
     }
 
-    /// Takes a lock, exclusively, as soon as it is free.
+    /// Acquires an exclusive lock, waiting until it is free.
     pub async fn lock(&self, name: &str) -> Result<Lock, Error> {
         self.lock_with(name, LockOptions::default()).await
     }
 
-    /// Takes a lock. A session has one place in each lock's queue: a second call for
-    /// a lock that it holds or waits for is refused. When the call is dropped, the
-    /// place is given up in the background. It returns a lock only while the session is
-    /// safe: of one that comes with the session in jeopardy nobody knows whether it is held,
-    /// so the session's next renewal is waited for, or its end.
+    /// Acquires a lock. A session has one entry per lock queue, so a second call for a lock that it
+    /// holds or awaits is rejected. Dropping the future leaves the queue in the background.
+    ///
+    /// Succeeds only while the session is safe. A lock granted in jeopardy may already be lost, so
+    /// the call then waits until the session is renewed or ends.
     pub async fn lock_with(&self, name: &str, options: LockOptions) -> Result<Lock, Error> {
         let end = options.wait.end();
         let taking = async {
             let lock = self.acquisitions.acquire(&self.client, self.id, name, options).await?;
-            // Otherwise it is given back in the background.
+            // On failure, dropping `lock` releases it in the background.
             self.relied_on().await.then_some(lock).ok_or(Error::SessionOver)
         };
         let late = async {
@@ -356,9 +355,8 @@ impl Session {
         }
     }
 
-    /// Becomes a candidate in an election: the best healthy one gets the office, by
-    /// [`Candidate::campaign`]. A candidate that is dropped withdraws in the
-    /// background.
+    /// Registers as a candidate in an election. The best healthy candidate becomes leader through
+    /// [`Candidate::campaign`]. A dropped candidate withdraws in the background.
     pub async fn stand(&self, name: &str, candidacy: Candidacy) -> Result<Candidate<'_>, Error> {
         Candidate::stand(self, name, candidacy).await
     }
@@ -376,13 +374,13 @@ impl Session {
         &self.acquisitions
     }
 
-    /// Ends the session and gives back all that it holds.
+    /// Closes the session and releases everything it holds.
     pub async fn close(self) -> Result<(), Error> {
         self.alive.abort();
         let close = v1::SessionCloseRequest { session: self.id };
         let closing = |channel| async move { SessionClient::new(channel).close(close).await };
         match self.client.again(closing).await {
-            // A first try may have done it.
+            // An earlier attempt may have succeeded.
             Ok(_) | Err(Error::SessionOver) => Ok(()),
             Err(e) => Err(e),
         }
@@ -390,22 +388,22 @@ impl Session {
 }
 
 impl Drop for Session {
-    /// Without [`Session::close`] it lives on until its time is over.
+    /// Without [`Session::close`], the session lives until its TTL expires.
     fn drop(&mut self) {
         self.alive.abort();
     }
 }
 
-/// The stream of renewals to one member: an answer comes for each request, in order.
+/// A keep-alive stream to one member. Each request gets one response, in order.
 struct Renewals {
-    /// The member's endpoint.
+    /// Endpoint index.
     number: usize,
     requests: mpsc::Sender<v1::SessionKeepAliveRequest>,
     answers: Streaming<v1::SessionKeepAliveResponse>,
 }
 
 impl Renewals {
-    /// Opens a stream at the member in use, by a first request.
+    /// Opens a stream to the current endpoint and sends the first request.
     async fn open(
         client: &Client,
         request: v1::SessionKeepAliveRequest,
@@ -424,8 +422,8 @@ impl Renewals {
     }
 }
 
-/// Renews the session, and tells what becomes of it, until it is over. One stream
-/// carries all renewals until it breaks.
+/// Renews the session and publishes its state until it ends. One stream carries all renewals until
+/// it breaks.
 async fn keep_alive(client: Client, session: i64, shared: Arc<Shared>) {
     let (mut stream, mut failures) = (None, 0_u32);
     loop {
@@ -433,7 +431,7 @@ async fn keep_alive(client: Client, session: i64, shared: Arc<Shared>) {
             let clock = shared.clock();
             (clock.renew_at_ms(), clock.next_ms())
         };
-        // Nothing more to tell: it is over.
+        // The session has ended.
         let Some(ends) = ends else { return };
         let renewal = async {
             shared.until(renew_at).await;
@@ -454,10 +452,11 @@ async fn keep_alive(client: Client, session: i64, shared: Arc<Shared>) {
     }
 }
 
-/// Pauses after a failed renewal, but not past `ends`, when the session's state changes.
+/// Backs off after a failed renewal, but not past `ends`, the next state change.
 async fn back_off(client: &Client, shared: &Shared, failures: u32, ends: u64) {
-    // While the session is safe, each attempt may save its locks, so the pauses stay short. Afterwards
-    // all endpoints are still tried well within the time that a returning cluster gives the session.
+    // While the session is safe, any attempt may save its locks, so delays stay short. Afterwards,
+    // all endpoints are still tried well within the time that a recovered cluster gives the
+    // session.
     let round_ms = if shared.is_safe() { 0 } else { shared.clock().attempt_ms() };
     let mean = mean_pause(failures, client.endpoints.count(), Duration::from_millis(round_ms));
     let _ = tokio::time::timeout(jittered(mean), shared.until(ends)).await;
@@ -469,7 +468,7 @@ fn tick(shared: &Shared) {
     shared.tell(told);
 }
 
-/// One renewal. A member that takes too long is given up for the next.
+/// Renews once, failing over if the member times out.
 async fn renew(
     client: &Client,
     session: i64,
@@ -478,7 +477,7 @@ async fn renew(
 ) -> Result<(), Error> {
     let sent = shared.now_ms();
     let within = Duration::from_millis(shared.clock().attempt_ms());
-    // Put back when it has answered: what comes late must not count for a later request.
+    // Restored only on success: a late response must not count for a later request.
     let before = stream.take();
     let number = before.as_ref().map_or(client.endpoints.current().0, |open| open.number);
     let asked = async {

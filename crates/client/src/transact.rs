@@ -1,4 +1,4 @@
-//! Transactions over any keys, in whatever cells they lie.
+//! Transactions over arbitrary keys, across cells.
 
 use crate::keys::{compare, operation};
 use crate::{Change, Client, Condition, Entry, Error};
@@ -9,13 +9,13 @@ use synod_etcd_proto::etcdserverpb::response_op::Response;
 use synod_etcd_proto::synod::v1;
 use synod_etcd_proto::synod::v1::transaction_client::TransactionClient;
 
-/// Each failure means that somebody else's transaction was done.
+/// Retry limit. Each failure means that a competing transaction committed.
 const TRIES_MAX: usize = 1_000;
 
 impl Client {
-    /// Reads these keys and makes the changes that `change` says, at once: nobody sees a part of them,
-    /// and the keys are still as they were read. If one was written meanwhile, `change` is asked again
-    /// with what is there then. Gives what was read last.
+    /// Reads `keys` and atomically applies the changes that `change` returns, provided that the
+    /// keys are unchanged. On conflict, calls `change` again with the new values. Returns the
+    /// values last read.
     ///
     /// ```no_run
     /// # async fn run(client: synod_client::Client) -> Result<(), synod_client::Error> {
