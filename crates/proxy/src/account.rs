@@ -1,8 +1,8 @@
-//! What became of a request, for whoever asks why: which way it went, to whom, and who made its
-//! answer. The latest are kept, and longer those that failed, were sent again or took long.
+//! Request traces: how a request was routed, which instances it reached and who responded. Recent
+//! traces are kept; failed, retried and slow ones are kept longer.
 //!
-//! Nobody gets a list of them: a request is asked for by its id, which clients and instances are
-//! told in the header `X-Request-Id`.
+//! Traces cannot be listed, only looked up by the ID that clients and instances receive in
+//! `X-Request-Id`.
 
 use crate::directory::Directory;
 use crate::fields::{Fields, Name};
@@ -15,28 +15,28 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Longest id that a client may choose, and the most that is kept of a host or path, bytes.
+/// Maximum bytes in a client-supplied ID, and in a stored host or path.
 const TEXT_MAX: usize = 128;
-/// Requests that are kept: the latest, and the latest in trouble.
+/// Capacity of each of the two queues: normal and problem requests.
 const KEPT: usize = 1_000;
-/// What takes so long is in trouble.
+/// Latency at which a request counts as a problem.
 const SLOW: Duration = Duration::from_secs(1);
 
-/// What nginx notes of a request whose client went before there was an answer.
+/// nginx's status for a client that disconnected before the response.
 const CLIENT_WENT: u16 = 499;
 
-/// One sending to an instance.
+/// One attempt to send a request to an instance.
 pub(crate) struct Attempt {
     pub instance: String,
     pub begun: Instant,
-    /// `None`: it lasts.
+    /// `None` while in progress.
     pub took: Option<Duration>,
-    /// Why it gave no answer; empty: it did.
+    /// Failure reason; empty on success.
     pub failure: String,
 }
 
 impl Attempt {
-    /// One that begins now.
+    /// Starts an attempt now.
     pub fn begin(instance: &str) -> Attempt {
         let (instance, failure) = (instance.to_owned(), String::new());
         Attempt { instance, begun: Instant::now(), took: None, failure }
@@ -48,8 +48,8 @@ impl Attempt {
     }
 }
 
-/// The account of a request that is open. It is kept when its answer begins, and also if its client
-/// goes before.
+/// The trace of an in-flight request. It is stored when the response starts or the client
+/// disconnects.
 pub(crate) struct OpenAccount<'a> {
     all: &'a Accounts,
     pub account: Account,
@@ -63,7 +63,7 @@ impl OpenAccount<'_> {
         std::mem::replace(&mut self.account, empty)
     }
 
-    /// Its answer has begun; gives how long that took.
+    /// Stores the trace as the response starts, and returns the latency.
     pub fn answered(mut self, status: StatusCode) -> Duration {
         let account = self.take();
         self.all.keep(account, status)
@@ -84,19 +84,19 @@ impl Drop for OpenAccount<'_> {
     }
 }
 
-/// A request, as far as its answer has begun.
+/// The trace of a request up to the start of its response.
 pub(crate) struct Account {
-    /// Tells it from all others.
+    /// Unique sequence number.
     pub number: u64,
     pub id: String,
     begun: Instant,
     method: Method,
     host: String,
     path: String,
-    /// The service that it was for; empty: none was found.
+    /// Target service; empty if none matched.
     pub service: String,
     pub attempts: Vec<Attempt>,
-    /// Why the proxy answered itself; empty: it did not.
+    /// Reason for a proxy-generated response; otherwise empty.
     pub refused: String,
     status: StatusCode,
     took: Duration,
@@ -107,7 +107,7 @@ fn short(text: &str) -> String {
 }
 
 impl Account {
-    /// Of a request that comes in.
+    /// Starts the trace of an incoming request.
     pub fn new(id: String, method: &Method, host: Option<&str>, path: &str) -> Account {
         let (method, host, path) = (method.clone(), short(host.unwrap_or_default()), short(path));
         Account { id, method, host, path, ..Account::at(Instant::now()) }
@@ -168,10 +168,10 @@ struct Kept {
     in_trouble: VecDeque<Account>,
 }
 
-/// Those that are kept.
+/// The stored traces.
 #[derive(Default)]
 pub(crate) struct Accounts {
-    /// Ids that nobody guesses.
+    /// Makes generated IDs unguessable.
     seed: RandomState,
     count: AtomicU64,
     opened: AtomicU64,
@@ -179,7 +179,7 @@ pub(crate) struct Accounts {
 }
 
 impl Accounts {
-    /// The id of a request: its client's, if it is plain and short, or a new one.
+    /// Returns the client's request ID if it is short printable ASCII; otherwise generates one.
     pub fn id(&self, fields: &mut Fields) -> String {
         let plain = |id: &&str| {
             (1..=TEXT_MAX).contains(&id.len()) && id.bytes().all(|b| b.is_ascii_graphic())
@@ -194,13 +194,13 @@ impl Accounts {
         id
     }
 
-    /// A request has come.
+    /// Begins tracking a request.
     pub fn open(&self, mut account: Account) -> OpenAccount<'_> {
         account.number = self.opened.fetch_add(1, Relaxed);
         OpenAccount { all: self, account, answered: false }
     }
 
-    /// Gives how long it took.
+    /// Stores a trace and returns the request's latency.
     fn keep(&self, mut account: Account, status: StatusCode) -> Duration {
         let took = account.begun.elapsed();
         (account.status, account.took) = (status, took);
@@ -216,7 +216,7 @@ impl Accounts {
         took
     }
 
-    /// The answer of a request ended before it was whole.
+    /// Records that a request's response was truncated.
     pub fn broke_off(&self, number: u64) {
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         let Kept { latest, in_trouble } = &mut *kept;
@@ -233,7 +233,7 @@ impl Accounts {
         }
     }
 
-    /// What became of a request; the latest, if several had this id.
+    /// Returns the latest trace with this ID as JSON.
     pub fn tell(&self, directory: &Directory, id: &str) -> Option<Value> {
         let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         let all = kept.latest.iter().chain(&kept.in_trouble).filter(|account| account.id == id);

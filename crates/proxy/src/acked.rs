@@ -1,14 +1,14 @@
-//! What the other end of a connection has taken, as the kernel knows it.
+//! Asks the kernel how many bytes a TCP peer has acknowledged.
 
 use std::mem::size_of_val;
 use std::os::fd::AsRawFd;
 use tokio::net::TcpStream;
 
-/// Where `struct tcp_info` has `tcpi_bytes_acked`, which counts the connection's beginning as one.
+/// Offset of `tcpi_bytes_acked` in `struct tcp_info`. The SYN counts as one byte.
 const BYTES_ACKED: usize = 120;
 
-/// How many bytes were acknowledged, also when the connection has ended since; `None`: the kernel does
-/// not tell.
+/// Returns the number of acknowledged bytes, even on a closed connection, or `None` if the kernel
+/// does not report it.
 #[allow(unsafe_code)]
 pub(crate) fn acked(stream: &TcpStream) -> Option<u64> {
     let mut info = [0_u8; BYTES_ACKED + 8];

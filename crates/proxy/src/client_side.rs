@@ -1,4 +1,4 @@
-//! A client's connection: what has moved on it, and when it has stood still for too long.
+//! Activity tracking and timeouts for client connections.
 
 use crate::listen::Audience;
 use crate::metrics::Front;
@@ -14,26 +14,26 @@ use synod_base::Tick;
 use synod_net::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// What is known of a connection.
+/// The state of a client connection.
 pub(crate) struct ClientSide {
-    /// Its address, as instances are told.
+    /// Client address, as forwarded to instances.
     pub name: String,
     clock: Clock,
-    /// It has many requests at once, and signs of life of its own.
+    /// HTTP/2 multiplexes requests and has its own pings.
     http2: bool,
-    /// What the client has spoken: `http` or `https`.
+    /// `http` or `https`.
     pub scheme: &'static str,
     /// The kind of listener that accepted it.
     pub audience: Audience,
-    /// Requests that are open.
+    /// In-flight requests.
     open: AtomicU32,
-    /// Those of them that wait for an instance, which has a limit of its own.
+    /// In-flight requests waiting for an instance, which has its own timeout.
     waiting: AtomicU32,
-    /// When the last byte moved, in either direction.
+    /// Time of the last byte in either direction.
     moved: AtomicU64,
-    /// When the head began that is being read; 0: none is.
+    /// Start time of the request head being read, or 0.
     head: AtomicU64,
-    /// It is to end as soon as no request is open.
+    /// Whether to close once no request is in flight.
     closing: AtomicBool,
 }
 
@@ -59,7 +59,7 @@ impl ClientSide {
         })
     }
 
-    /// Whoever serves it sees that when it is polled next.
+    /// Requests a graceful close, which the serving task sees on its next poll.
     pub fn close(&self) {
         self.closing.store(true, Relaxed);
     }
@@ -68,7 +68,7 @@ impl ClientSide {
         self.closing.load(Relaxed)
     }
 
-    /// How long it may go on standing still; `None`: its time is over.
+    /// Returns the time until the connection times out, or `None` if it has.
     pub fn left(&self, times: &Times) -> Option<Duration> {
         let (since, limit) = match self.head.load(Relaxed) {
             _ if self.waiting.load(Relaxed) > 0 => return Some(times.idle),
@@ -79,12 +79,12 @@ impl ClientSide {
         Some(Duration::from_millis(left)).filter(|left| !left.is_zero())
     }
 
-    /// What the policy `hash` goes by, if nothing else is known.
+    /// Returns the fallback key for the `hash` policy.
     pub fn key(&self) -> u64 {
         synod_base::hash64(&[self.name.as_bytes()])
     }
 
-    /// Returns when nothing has moved for so long.
+    /// Waits until the connection has been idle for `limit`.
     pub async fn stands_still(&self, limit: Duration) {
         loop {
             let still = self.clock.now().since(Tick(self.moved.load(Relaxed)));
@@ -96,7 +96,7 @@ impl ClientSide {
     }
 }
 
-/// A request that is open on a connection.
+/// Guard for an in-flight request on a connection.
 pub(crate) struct Busy {
     client: Arc<ClientSide>,
     waits: bool,
@@ -110,14 +110,14 @@ impl Busy {
         Busy { client: client.clone(), waits: true }
     }
 
-    /// One that has its answer, and whose client still sends.
+    /// Creates a guard for an answered request whose client is still sending.
     pub fn answered_already(client: &Arc<ClientSide>) -> Busy {
         let mut busy = Busy::new(client);
         busy.answered();
         busy
     }
 
-    /// From now on the answer has to move.
+    /// Marks the response as started, so the idle timeout applies again.
     pub fn answered(&mut self) {
         if std::mem::take(&mut self.waits) {
             self.client.moved.store(self.client.clock.now().0, Relaxed);
@@ -133,7 +133,7 @@ impl Drop for Busy {
     }
 }
 
-/// The connection itself.
+/// A client stream that records its activity and byte counts.
 pub(crate) struct Watched {
     pub stream: Stream,
     pub client: Arc<ClientSide>,

@@ -1,4 +1,4 @@
-//! All services, as the registry has them or had them last.
+//! The service table, as last read from the registry.
 
 use crate::account::Accounts;
 use crate::hosts::Hosts;
@@ -18,21 +18,21 @@ use synod_client::{Client, Error, Instance};
 use synod_coord::{SERVICES, ServiceMode};
 use tokio::sync::watch;
 
-/// The registry is asked again so long after it did not answer.
+/// Retry delay after a registry error.
 const AGAIN_AFTER: Duration = Duration::from_millis(200);
 
-/// The same for routes, which change rarely.
+/// Retry delay for routes, which change rarely.
 const ROUTES_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// How often the cluster is asked for a sign of life, and how long it may give none.
+/// Interval and timeout of the cluster liveness probe.
 const PULSE_EVERY: Duration = Duration::from_secs(1);
 const PULSE_WITHIN: Duration = Duration::from_secs(5);
-/// After such a silence sessions may have ended: agents' last for a second.
+/// Outage length after which sessions may have expired: agents' sessions have a 1 s TTL.
 const AWAY: Duration = Duration::from_millis(2_500);
-/// After the cluster was away, sessions may have ended that their holders open again now.
+/// Grace period after an outage for owners of expired sessions to register again.
 const BACK_WITHIN: Duration = Duration::from_secs(5);
 
-/// Unix time, µs: there are fewer tables than that.
+/// Returns the Unix time in µs, which exceeds any table index of an earlier run.
 fn first_index() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     since.as_micros().try_into().unwrap_or(1)
@@ -47,43 +47,44 @@ pub struct Directory {
     pub(crate) front: Arc<Front>,
     pub(crate) accounts: Accounts,
     services: RwLock<Arc<Services>>,
-    /// The names with capitals among these, by what they are without: hosts have no case.
+    /// Lowercase to original name, for services with capitals: host names are case-insensitive.
     capitalized: RwLock<BTreeMap<String, String>>,
     rules: RwLock<Arc<Rules>>,
     /// Whether the routes have been read at least once.
     has_rules: AtomicBool,
-    /// Counts the tables.
+    /// Table version.
     changed: watch::Sender<u64>,
     registry: Mutex<Registry>,
     heard: Mutex<Heard>,
-    /// What the registry has, while instances are shown that have yet to register again.
+    /// The registry's actual contents, while the table retains instances that have yet to register
+    /// again.
     latest: Mutex<Option<Vec<Instance>>>,
-    /// Where those are that are registered by a host's name.
+    /// Resolved addresses of instances registered by host name.
     pub(crate) hosts: Hosts,
-    /// What this proxy leaves on requests, to know them again.
+    /// Token that this proxy adds to requests to detect loops.
     pub(crate) mark: String,
 }
 
-/// When the cluster answered.
+/// Times of contact with the cluster.
 #[derive(Clone, Copy)]
 struct Heard {
     last: Instant,
-    /// The first time after it was away.
+    /// First contact after the last outage.
     back: Option<Instant>,
 }
 
 /// Whether the table is up to date.
 #[derive(Clone, Debug)]
 pub(crate) enum Registry {
-    /// It was never read, for this reason.
+    /// Never read, with the reason.
     Unknown(String),
     Followed,
-    /// It is as it was then, for this reason.
+    /// Stale since this time, with the reason.
     Lost(Instant, String),
 }
 
 impl Directory {
-    /// No service is known yet.
+    /// Creates an empty directory.
     pub fn new(settings: Settings) -> Arc<Directory> {
         let mark = format!("synod-{:016x}", RandomState::new().hash_one(first_index()));
         Arc::new(Directory {
@@ -104,8 +105,8 @@ impl Directory {
         })
     }
 
-    /// Follows the registry for as long as this is polled. When the cluster does not answer, or
-    /// has no quorum, the last table stays.
+    /// Follows the registry for as long as the future is polled. The last table stays in use while
+    /// the cluster is unreachable or has no quorum.
     pub async fn follow(&self, client: &Client) {
         tokio::select! {
             () = self.watch(client) => {}
@@ -124,7 +125,7 @@ impl Directory {
                     self.set_routes(all.map(|(key, entry)| (&key[..], &entry.value[..])));
                 }
                 Err(e) => {
-                    // Without a right to read them there are none; else the last ones stay.
+                    // Keep the last routes. Without read permission there are none.
                     if matches!(e, Error::Refused(_)) && !std::mem::replace(&mut told, true) {
                         tracing::warn!(
                             target: "synod::proxy",
@@ -138,7 +139,7 @@ impl Directory {
         }
     }
 
-    /// All routes by host and path: the keys below [`ROUTES`] and their values.
+    /// Replaces all routes with the key-value pairs under [`ROUTES`].
     pub fn set_routes<'a>(&self, pairs: impl Iterator<Item = (&'a [u8], &'a [u8])>) {
         let (rules, bad) = Rules::read(pairs);
         for route in bad {
@@ -165,8 +166,8 @@ impl Directory {
         }
     }
 
-    /// All instances of all services. Right after the cluster was away, those stay that served all the
-    /// time and have yet to register again.
+    /// Replaces all instances. Shortly after a cluster outage, retains active/active instances that
+    /// have yet to register again.
     pub fn set(&self, instances: Vec<Instance>) {
         if matches!(*self.registry(), Registry::Lost(..)) {
             self.lock_heard().back = Some(Instant::now());
@@ -180,7 +181,7 @@ impl Directory {
                 !all.iter()
                     .any(|new| (&old.service, &old.instance) == (&new.service, &new.instance))
             };
-            // Of one that was the active one alone nobody knows whether it still is.
+            // An active/passive instance may no longer be the active one.
             let served =
                 before.map(|(i, _)| i).filter(|i| i.record.mode == ServiceMode::ActiveActive);
             let returning: Vec<Instance> = served.filter(gone).collect();
@@ -191,7 +192,7 @@ impl Directory {
         self.replace(all);
     }
 
-    /// Those that have not come back by now are gone.
+    /// Drops retained instances once the grace period is over.
     fn end_return(&self) {
         if self.lock_heard().back.is_some_and(|back| back.elapsed() < BACK_WITHIN) {
             return;
@@ -217,7 +218,7 @@ impl Directory {
             service.set(instances);
             services.insert(name, service);
         }
-        // Requests that are open keep a service that has gone.
+        // In-flight requests may still reference a removed service.
         for (name, service) in before.iter().filter(|(name, _)| !services.contains_key(*name)) {
             service.set(Vec::new());
             tracing::info!(target: "synod::proxy", service = name, "a service has no instance left");
@@ -233,7 +234,7 @@ impl Directory {
         self.changed.send_modify(|version| *version += 1);
     }
 
-    /// The registry does not answer, for this reason.
+    /// Marks the registry as unreachable.
     pub fn lose(&self, why: String) {
         let mut registry = self.registry();
         let news = match &mut *registry {
@@ -258,14 +259,14 @@ impl Directory {
     }
 
     fn registry(&self) -> MutexGuard<'_, Registry> {
-        // One value, set at once.
+        // Ignore poisoning: the value is replaced in one step.
         self.registry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn state(&self) -> Registry {
         let (heard, state) = (self.heard(), self.registry().clone());
         match state {
-            // Nobody says so if all members stand still.
+            // If all members are stalled, no error arrives.
             Registry::Followed if heard.elapsed() > PULSE_WITHIN => {
                 Registry::Lost(heard, "the cluster does not answer".into())
             }
@@ -289,14 +290,13 @@ impl Directory {
         heard.last = Instant::now();
     }
 
-    /// A member whose process stands still says nothing, and neither does a registry without
-    /// changes. So the client keeps asking: when it finds that the member in use does not answer, it
-    /// takes another, and the watch moves there with it.
+    /// Probes the cluster periodically, because a stalled member looks like a registry without
+    /// changes. A failed probe makes the client fail over, and the watch moves with it.
     async fn pulse(&self, client: &Client) {
         loop {
             tokio::time::sleep(PULSE_EVERY).await;
             self.end_return();
-            // The watch tells what is wrong.
+            // The watch reports errors.
             if client.get(SERVICES).await.is_ok() {
                 self.hear();
             }
@@ -307,7 +307,7 @@ impl Directory {
         self.services.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// What has happened since the last call, at each service where something has.
+    /// Returns the traffic since the last call, omitting idle services.
     pub fn traffic(&self) -> BTreeMap<String, Traffic> {
         let services = self.services();
         let all = services.iter().map(|(name, service)| (name, service.traffic()));
@@ -315,12 +315,12 @@ impl Directory {
         busy.map(|(name, traffic)| (name.clone(), traffic)).collect()
     }
 
-    /// The number of the table. It also grows from one life of the proxy to the next.
+    /// Returns the table version, which also increases across restarts.
     pub(crate) fn index(&self) -> u64 {
         *self.changed.borrow()
     }
 
-    /// Tells of later tables.
+    /// Subscribes to table changes.
     pub(crate) fn news(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
@@ -339,7 +339,7 @@ impl Directory {
         route(host, path, |name| services.contains_key(name), &capitalized)
     }
 
-    /// Why such a request goes where it does now, in words.
+    /// Explains how a request for this host and path is currently routed.
     pub(crate) fn reason(&self, host: &str, path: &str) -> String {
         if self.settings.service.is_some() {
             return "the only one that this proxy serves".into();
@@ -360,7 +360,7 @@ impl Directory {
         host: Option<&str>,
         path: &str,
     ) -> Result<(Arc<Service>, usize), Refused> {
-        // Caches keep a 404, so it must not stand for "not known yet".
+        // Caches store a 404, so it must not mean "not loaded yet".
         if !self.has_rules.load(Ordering::Acquire) {
             return Err(Refused::no_table("the routes have not been read"));
         }
@@ -370,7 +370,7 @@ impl Directory {
         Ok((found.ok_or_else(|| Refused::no_service_behind(&place, &service))?, prefix))
     }
 
-    /// The service that a request is for, and the length of the path's part that named it.
+    /// Returns a request's service and the length of the path prefix that selected it.
     pub(crate) fn find(
         &self,
         host: Option<&str>,

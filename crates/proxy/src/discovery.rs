@@ -1,5 +1,4 @@
-//! Services for programs that find them by an API: the reading part of Consul's, and the list of
-//! targets that Prometheus takes by HTTP.
+//! Service discovery APIs: the read side of Consul's API, and Prometheus HTTP service discovery.
 
 use crate::directory::Directory;
 use crate::listing::Listed;
@@ -10,28 +9,28 @@ use hyper::body::{Bytes, Incoming};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// What stands for Consul's agent and its leader.
+/// Name reported for Consul's agent and leader.
 const AGENT: &str = "synod";
-/// How long a question for news waits if it does not say, and at most.
+/// Default and maximum wait of a blocking query.
 const WAIT: Duration = Duration::from_secs(300);
 const WAIT_MAX: Duration = Duration::from_secs(600);
 
-/// Whether a path is one of these.
+/// Returns whether `path` belongs to these APIs.
 pub(crate) fn is_mine(path: &str) -> bool {
     path.starts_with("/v1/") || path == "/sd" || path.starts_with("/sd/")
 }
 
-/// What a question says behind its path.
+/// Parsed query parameters.
 #[derive(Default, Debug, PartialEq, Eq)]
 struct Asked {
-    /// Later news than this are waited for.
+    /// Blocks until the table index exceeds this value.
     index: u64,
     wait: Option<Duration>,
     passing: bool,
     tags: Vec<String>,
     filter: bool,
     datacenter: Option<String>,
-    /// Only instances on nodes with some metadata are wanted, and nodes have none here.
+    /// A node metadata filter was given. It matches nothing, since nodes have no metadata here.
     node_meta: bool,
 }
 
@@ -62,7 +61,7 @@ impl Asked {
     }
 }
 
-/// As Go writes it: `5m0s`, `120000ms`.
+/// Parses a Go duration such as `5m0s` or `120000ms`.
 pub(crate) fn go_duration(text: &str) -> Option<Duration> {
     let (mut all, mut rest) = (Duration::ZERO, text);
     while !rest.is_empty() {
@@ -82,7 +81,7 @@ pub(crate) fn go_duration(text: &str) -> Option<Duration> {
     Some(all)
 }
 
-/// The reading endpoints that are built. A service's name is still percent-encoded.
+/// The implemented read endpoints. Service names are still percent-encoded.
 #[derive(Clone, Copy)]
 enum Route<'a> {
     Agent,
@@ -110,12 +109,12 @@ impl<'a> Route<'a> {
     }
 }
 
-/// Never 404, which Consul's clients take for a key, session or service that does not exist.
+/// Returns 501. Consul clients would take 404 for a missing key, session or service.
 pub(crate) fn not_built() -> Response<Full<Bytes>> {
     words(StatusCode::NOT_IMPLEMENTED, "this part of Consul's API is not built")
 }
 
-/// Answers a question.
+/// Handles a discovery request.
 pub(crate) async fn answer(
     directory: &Directory,
     request: &Request<Incoming>,
@@ -139,7 +138,7 @@ pub(crate) async fn answer(
     }
     let place = directory.settings.datacenter();
     if asked.datacenter.as_ref().is_some_and(|asked| !directory.settings.is_here(asked)) {
-        // Consul's status and its first words, which clients look for.
+        // Clients match on Consul's status and message prefix.
         let why = format!("No path to datacenter: this is {place}, and `--datacenter` renames it");
         return words(StatusCode::INTERNAL_SERVER_ERROR, &why);
     }
@@ -177,17 +176,17 @@ pub(crate) fn words(status: StatusCode, why: &str) -> Response<Full<Bytes>> {
     response
 }
 
-/// Until there is a later table than the one that is known, if one is.
+/// Implements blocking queries: waits for a table newer than the requested index, if any.
 async fn wait(directory: &Directory, asked: &Asked) {
     let mut news = directory.news();
     let later = async { while directory.index() <= asked.index && news.changed().await.is_ok() {} };
-    // After a restart the numbers may be smaller: then all is new.
+    // An index ahead of ours predates a restart, so respond immediately.
     if asked.index != 0 && asked.index <= directory.index() {
         let _ = tokio::time::timeout(asked.wait.unwrap_or(WAIT).min(WAIT_MAX), later).await;
     }
 }
 
-/// The instances of a service that were asked for.
+/// Returns the service's instances that match the query.
 fn chosen(directory: &Directory, service: &str, asked: &Asked) -> Vec<Listed> {
     let mut all = directory.listed(service).unwrap_or_default();
     let is_tagged = |l: &Listed| asked.tags.iter().all(|tag| l.has_tag(tag));
@@ -208,7 +207,7 @@ fn catalog(directory: &Directory) -> Value {
     directory.services().keys().map(|name| (name.clone(), json!(tags(name)))).collect()
 }
 
-/// Whoever registered by Consul's API knows his instance by the id that he gave.
+/// Returns the Consul service ID: the client's own if it registered through Consul's API.
 fn id(l: &Listed) -> String {
     match l.instance.instance.rsplit_once('@') {
         Some((id, _)) => id.to_owned(),
@@ -235,7 +234,7 @@ fn in_health(l: &Listed, place: &str, index: u64) -> Value {
         (_, Some(why), _) => ("critical", why.clone()),
         (_, None, Some(false)) => ("critical", record.why.clone()),
         (_, None, None) => ("critical", "it is not checked yet".into()),
-        // Whoever sends requests to what passes must not reach it.
+        // Clients send traffic to passing instances, so this one must not pass.
         (_, None, Some(true)) => ("critical", "it is passive, or gets nothing new".into()),
     };
     json!({
@@ -267,7 +266,7 @@ fn weights(l: &Listed) -> Value {
     json!({"Passing": l.instance.record.weight.unwrap_or(1), "Warning": 1})
 }
 
-/// All instances, healthy or not: whoever scrapes wants to know of both.
+/// Returns all instances as scrape targets, including unhealthy ones.
 fn targets(directory: &Directory, service: Option<&str>) -> Value {
     let services = directory.services();
     let names = services.keys().filter(|name| service.is_none_or(|only| only == *name));

@@ -1,4 +1,4 @@
-//! One request's way: to a service, and back.
+//! Forwards one request to a service and returns the response.
 
 use crate::account::Account;
 use crate::body::{Answer, Content, Download, Upload};
@@ -20,11 +20,11 @@ use std::time::Duration;
 use synod_balance::{Policy, Refusal};
 use tokio::time::timeout;
 
-/// A request that comes so often goes in a circle: an instance's address leads back here. Programs
-/// that pass on all headers of what they were asked may send it here a few times.
+/// Passes through this proxy after which a request counts as a loop. A few are legitimate, because
+/// some programs forward all incoming headers.
 const PASSES_MAX: usize = 10;
 
-/// Answers a client's request. `hints`: its connection, if that takes interim answers.
+/// Handles a client request. `hints` is the client's connection, if it accepts 1xx responses.
 pub(crate) async fn exchange(
     directory: &Arc<Directory>,
     client: &ClientSide,
@@ -39,7 +39,7 @@ pub(crate) async fn exchange(
     let (service, answered) = match service_of(directory, client.audience, &mut request).await {
         Ok((service, prefix)) => {
             service.name.clone_into(&mut account.service);
-            // The path of a call is the method's name, whole.
+            // A gRPC path is the method name, so strip nothing.
             let prefix = if grpc { 0 } else { prefix };
             let to = Destination { directory, client, service: &service, prefix, hints };
             let answered = to.forward(&mut request, body, account).await;
@@ -67,7 +67,7 @@ pub(crate) async fn exchange(
     (response, body)
 }
 
-/// The proxy's own answer.
+/// Builds a proxy-generated response.
 pub(crate) fn refuse(directory: &Directory, refused: &Refused, grpc: bool) -> (Response, Answer) {
     if matches!(refused.status.as_u16(), 400 | 431) {
         directory.front.malformed.inc();
@@ -76,14 +76,14 @@ pub(crate) fn refuse(directory: &Directory, refused: &Refused, grpc: bool) -> (R
     (response, Answer::Words(words))
 }
 
-/// The account of a request that comes in. Its id goes on to the instance.
+/// Starts a request's trace. The request ID is forwarded to the instance.
 fn account_of(directory: &Directory, request: &mut Request) -> Account {
     let id = directory.accounts.id(&mut request.fields);
     let host = request.authority.as_deref().or_else(|| request.fields.text(Name::Host));
     Account::new(id, &request.method, host, request.path())
 }
 
-/// The service that a request is for, and how much of its path has named that.
+/// Returns a request's service and the length of the path prefix that selected it.
 async fn service_of(
     directory: &Directory,
     audience: Audience,
@@ -98,7 +98,7 @@ async fn service_of(
     }
 }
 
-/// Where a request goes, and from whom.
+/// A request's target service and originating client.
 struct Destination<'a> {
     directory: &'a Arc<Directory>,
     client: &'a ClientSide,
@@ -108,7 +108,7 @@ struct Destination<'a> {
 }
 
 impl Destination<'_> {
-    /// The answer of one of the service's instances.
+    /// Sends the request to one of the service's instances.
     async fn forward(
         &self,
         request: &mut Request,
@@ -129,7 +129,7 @@ impl Destination<'_> {
         request.fields.add(Name::CdnLoop, &directory.mark);
         headers::outgoing(request, (&client.name, client.scheme), prefix, hints.is_some());
         if request.fields.has(Name::Upgrade) && request.has_body() {
-            // Where the body ends and the tunnel begins could be read in two ways.
+            // The boundary between body and tunnel would be ambiguous.
             return Err(Refused::malformed("it has a body, and asks for an upgrade"));
         }
         let _visit = service.enter().map_err(|refusal| refused(service, refusal))?;
@@ -155,7 +155,7 @@ impl Destination<'_> {
     }
 }
 
-/// The service, also if the first table is still on its way.
+/// Finds a request's service, waiting for the first table if necessary.
 pub(crate) async fn find(
     directory: &Directory,
     host: Option<&str>,
@@ -166,14 +166,14 @@ pub(crate) async fn find(
         return found;
     }
     let mut news = directory.news();
-    // It may have come just before the news were listened to.
+    // The table may have arrived just before we subscribed.
     if matches!(directory.state(), Registry::Unknown(_)) {
         let _ = timeout(directory.settings.times.wait, news.changed()).await;
     }
     directory.find(host, path)
 }
 
-/// What the policy `hash` goes by.
+/// Computes the key for the `hash` policy.
 fn key(by: &HashBy, client: &ClientSide, request: &Request) -> u64 {
     let text = match by {
         HashBy::Address => None,

@@ -1,4 +1,4 @@
-//! The page of metrics: numbers by the names that HAProxy gives them, so that its dashboards show them.
+//! The metrics page. It uses HAProxy's metric names so that HAProxy dashboards work.
 
 use crate::directory::{Directory, Registry};
 use crate::metrics::Responses;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use synod_balance::Standing;
 use synod_metrics::{Family, Format, Page, counter, gauge, histogram};
 
-/// What HAProxy's dashboards take for the name of the side of the clients.
+/// Label that HAProxy dashboards read as the frontend's name.
 const FRONT: &str = "proxy=\"synod\"";
 
 const METRICS: &[Family] = &[
@@ -66,7 +66,7 @@ const METRICS: &[Family] = &[
     ),
 ];
 
-/// How old the table is; `None`: there is none.
+/// Returns the table's age, or `None` if there is no table.
 fn age(registry: &Registry) -> Option<Duration> {
     match registry {
         Registry::Unknown(_) => None,
@@ -75,7 +75,7 @@ fn age(registry: &Registry) -> Option<Duration> {
     }
 }
 
-/// HAProxy's word for an endpoint's state.
+/// Returns HAProxy's name for an endpoint state.
 fn state(standing: Standing) -> &'static str {
     match standing {
         Standing::Up | Standing::Warming(_) => "UP",
@@ -84,20 +84,20 @@ fn state(standing: Standing) -> &'static str {
     }
 }
 
-/// Answers by the class of their status, with these labels.
+/// Returns response counts by status class, with `labels`.
 fn classes(labels: &str, responses: &Responses) -> Vec<(String, u64)> {
     let each = responses.each();
     each.map(|(class, count)| (format!("{labels},code=\"{class}\""), count)).collect()
 }
 
-/// A name as the value of a label.
+/// Escapes a label value.
 fn escaped(name: &str) -> String {
     name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
 type Services = Vec<(String, Arc<Service>, View)>;
 
-/// The whole page, in Prometheus's text format.
+/// Renders all metrics in the Prometheus text format.
 pub(crate) fn page(directory: &Directory) -> String {
     let mut page = Page::new(Format::Text);
     page.describe(METRICS);
@@ -126,12 +126,12 @@ fn front(page: &mut Page, directory: &Directory) {
     }
 }
 
-/// Instances that get requests.
+/// Counts the instances that receive requests.
 fn up(view: &View) -> u64 {
     view.endpoints.iter().filter(|s| state(s.endpoint.standing) == "UP").count() as u64
 }
 
-/// One row a service.
+/// Writes the per-service metrics.
 fn backends(page: &mut Page, services: &Services) {
     let mut each = |name: &str, value: fn(&Service, &View) -> u64| {
         page.rows(name, services.iter().map(|(label, s, view)| (label, value(s, view))));
@@ -155,7 +155,7 @@ fn backends(page: &mut Page, services: &Services) {
     page.histograms("synod_proxy_request_seconds", seconds);
 }
 
-/// One row an instance.
+/// Writes the per-instance metrics.
 fn servers(page: &mut Page, services: &Services) {
     let all: Vec<(String, &Seen)> = services
         .iter()

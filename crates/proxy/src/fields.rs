@@ -1,19 +1,19 @@
-//! The header fields of a message, kept as the lines that HTTP/1.1 sends.
+//! Header fields, stored in HTTP/1.1 wire format.
 //!
-//! **Why not a `HeaderMap`**: most fields only pass through. A map hashes each name and gives each value a
-//! buffer, which costs more than all else that is done with a request.
+//! **Why not a `HeaderMap`**: most fields only pass through. Hashing each name and allocating each
+//! value costs more than all other work on a request.
 //!
 //! **Invariants**
-//! - A line is `name: value\r\n` with its name in lower case. Neither part has a line's end in it: they come
-//!   from a parser, or from this crate.
-//! - `present` has the name of each line that has a known one.
+//! - A line is `name: value\r\n` with a lowercase name. Neither part contains a line break, because
+//!   both come from a parser or from this crate.
+//! - `present` contains every known name that occurs in a line.
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use std::ops::Range;
 
 macro_rules! names {
     ($($name:ident $text:literal,)*) => {
-        /// The names that the proxy looks at or writes.
+        /// Header names that the proxy reads or writes.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub(crate) enum Name {
             $($name,)*
@@ -68,7 +68,7 @@ names! {
     Upgrade b"upgrade",
 }
 
-/// Some of them.
+/// A bit set of known header names.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Names(u32);
 
@@ -97,28 +97,28 @@ impl From<Name> for Names {
     }
 }
 
-/// Where a line stands in the text.
+/// The position of a header line in the buffer.
 struct Line {
-    /// Its name; none if that is not known.
+    /// Empty if the name is not a known one.
     name: Names,
     from: usize,
     value: Range<usize>,
 }
 
-/// Room for what the proxy adds to a message: lines, and their bytes.
+/// Capacity reserved for headers that the proxy adds: lines and bytes.
 const MORE: (usize, usize) = (8, 224);
 
-/// See the file's header.
+/// The header fields of a message.
 #[derive(Default)]
 pub(crate) struct Fields {
-    /// It may have lines that were removed.
+    /// May still contain removed lines.
     text: Vec<u8>,
     lines: Vec<Line>,
     present: Names,
 }
 
 impl Fields {
-    /// Those that a parser has found in so many bytes.
+    /// Copies the headers parsed from a head of length `bytes`.
     pub fn parsed(found: &[httparse::Header<'_>], bytes: usize) -> Fields {
         let mut fields = Fields {
             text: Vec::with_capacity(bytes + MORE.1),
@@ -135,7 +135,7 @@ impl Fields {
         fields
     }
 
-    /// Without what a map does not take: no parser lets such a field pass.
+    /// Converts to a map, skipping invalid fields, which no parser would have accepted.
     pub fn to_map(&self) -> HeaderMap {
         let pair = |line: &Line| {
             let name = HeaderName::from_lowercase(self.name_of(line)).ok()?;
@@ -159,7 +159,7 @@ impl Fields {
         self.end_line(name, from, |text| text.extend_from_slice(value));
     }
 
-    /// Behind the name that stands at `from`.
+    /// Completes the line whose name starts at `from`.
     fn end_line(&mut self, name: Names, from: usize, value: impl FnOnce(&mut Vec<u8>)) {
         self.text.extend_from_slice(b": ");
         let begin = self.text.len();
@@ -169,14 +169,14 @@ impl Fields {
         self.present = self.present.and(name);
     }
 
-    /// One more line, beside others of this name.
+    /// Appends a header, keeping others of the same name.
     pub fn add(&mut self, name: Name, value: impl AsRef<[u8]>) {
         let from = self.text.len();
         self.text.extend_from_slice(name.text());
         self.end_line(name.into(), from, |text| text.extend_from_slice(value.as_ref()));
     }
 
-    /// One more line, with the first value of another name.
+    /// Appends header `to` with the first value of header `of`.
     pub fn copy(&mut self, of: Name, to: Name) {
         let Some(value) = self.all(of).next().map(|line| line.value.clone()) else { return };
         let from = self.text.len();
@@ -184,7 +184,7 @@ impl Fields {
         self.end_line(to.into(), from, |text| text.extend_from_within(value));
     }
 
-    /// The only line of this name.
+    /// Sets a header, replacing others of the same name.
     pub fn set(&mut self, name: Name, value: impl AsRef<[u8]>) {
         self.remove(name);
         self.add(name, value);
@@ -203,28 +203,28 @@ impl Fields {
         self.all(name).map(|line| self.value_of(line))
     }
 
-    /// The first value.
+    /// Returns the first value.
     pub fn get(&self, name: Name) -> Option<&[u8]> {
         self.values(name).next()
     }
 
-    /// The same, if it is text.
+    /// Returns the first value if it is valid UTF-8.
     pub fn text(&self, name: Name) -> Option<&str> {
         str::from_utf8(self.get(name)?).ok()
     }
 
-    /// The first value of any name.
+    /// Returns the first value of an arbitrary header.
     pub fn named(&self, name: &HeaderName) -> Option<&[u8]> {
         let line = self.lines.iter().find(|line| self.name_of(line) == name.as_str().as_bytes());
         line.map(|line| self.value_of(line))
     }
 
-    /// The members of a list, which may stand in several lines.
+    /// Iterates over a comma-separated list, which may span several lines.
     pub fn words(&self, name: Name) -> impl Iterator<Item = &[u8]> {
         self.values(name).flat_map(|value| value.split(|b| *b == b',')).map(<[u8]>::trim_ascii)
     }
 
-    /// Whether a list has this member, in whatever letters.
+    /// Returns whether a list contains `word`, ignoring case.
     pub fn has_word(&self, name: Name, word: &str) -> bool {
         self.has(name) && self.words(name).any(|own| own.eq_ignore_ascii_case(word.as_bytes()))
     }
@@ -237,7 +237,7 @@ impl Fields {
         }
     }
 
-    /// Removes the lines whose names a list has, but for those that stay.
+    /// Removes the headers named in header `list`, except those in `stay`.
     pub fn remove_listed(&mut self, list: Name, stay: Names) {
         let usual = |word: &&[u8]| matches!(*word, b"keep-alive" | b"close");
         let listed = self.words(list).filter(|word| !usual(word)).map(<[u8]>::to_ascii_lowercase);
@@ -255,9 +255,9 @@ impl Fields {
         self.lines = lines;
     }
 
-    /// All lines, without the empty one behind them.
+    /// Writes all lines, without the terminating blank line.
     pub fn write(&self, out: &mut Vec<u8>) {
-        // Most stand next to one another.
+        // Most lines are adjacent, so copy them in runs.
         let mut run = 0..0;
         for line in &self.lines {
             if line.from != run.end {

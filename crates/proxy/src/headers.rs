@@ -1,11 +1,11 @@
-//! What becomes of a message's headers on their way.
+//! Header validation and rewriting.
 
 use crate::fields::{Fields, Name, Names};
 use crate::message::{Request, Response};
 use crate::refusal::Refused;
 use http::{Method, StatusCode, Version};
 
-/// Headers that concern one connection (RFC 9110, section 7.6.1), and credentials for a proxy.
+/// Hop-by-hop headers (RFC 9110, section 7.6.1) and proxy credentials.
 pub(crate) const HOP_BY_HOP: Names = Names::of(&[
     Name::Connection,
     Name::KeepAlive,
@@ -18,7 +18,7 @@ pub(crate) const HOP_BY_HOP: Names = Names::of(&[
     Name::ProxyAuthorization,
 ]);
 
-/// What clients may not say of themselves.
+/// Forwarding headers that are not trusted from clients.
 pub(crate) const CLAIMS: Names = Names::of(&[
     Name::Forwarded,
     Name::ForwardedFor,
@@ -28,13 +28,13 @@ pub(crate) const CLAIMS: Names = Names::of(&[
     Name::RealIp,
 ]);
 
-/// What `Connection` cannot take away: the proxy goes by it, or has written it.
+/// Headers that `Connection` cannot remove, because the proxy relies on them or wrote them.
 const KEPT: Names = Names::of(&[Name::Host, Name::CdnLoop, Name::RequestId]);
 
-/// `UNAVAILABLE`: the call can be made again.
+/// gRPC status `UNAVAILABLE`: the call may be retried.
 pub(crate) const GRPC_UNAVAILABLE: &str = "14";
 
-/// A request has one `Host` (RFC 9112, section 3.2).
+/// Checks that a request has one `Host` (RFC 9112, section 3.2).
 pub(crate) fn check_hosts(count: usize, version: Version) -> Result<(), &'static str> {
     match count {
         0 if version == Version::HTTP_11 => Err("there is no Host header"),
@@ -43,8 +43,8 @@ pub(crate) fn check_hosts(count: usize, version: Version) -> Result<(), &'static
     }
 }
 
-/// Refuses what two servers could read in two ways. From then on `Host` names the host that the request is
-/// for, which may be empty.
+/// Rejects requests that servers could interpret differently. Afterwards, `Host` holds the target
+/// host, which may be empty.
 pub(crate) fn check(request: &mut Request) -> Result<(), Refused> {
     let fields = &mut request.fields;
     let hosts = fields.values(Name::Host).count().max(usize::from(request.authority.is_some()));
@@ -57,7 +57,7 @@ pub(crate) fn check(request: &mut Request) -> Result<(), Refused> {
         (Some(named), Some(host)) if is_http2 && !host.eq_ignore_ascii_case(named.as_bytes()) => {
             return Err(Refused::malformed("its Host is not its :authority"));
         }
-        // A request to a proxy names the host in its first line, which counts more.
+        // The host in the request target takes precedence.
         (Some(named), _) => fields.set(Name::Host, named),
         (None, None) if is_http2 => return Err(Refused::malformed("there is no :authority")),
         (None, None) => fields.add(Name::Host, ""),
@@ -69,7 +69,7 @@ pub(crate) fn check(request: &mut Request) -> Result<(), Refused> {
     }
 }
 
-/// Counts this proxy where a request may pass only so many (RFC 9110, section 7.6.2).
+/// Applies `Max-Forwards` (RFC 9110, section 7.6.2).
 pub(crate) fn count_forward(request: &mut Request) -> Result<(), Refused> {
     if !matches!(request.method, Method::OPTIONS | Method::TRACE) {
         return Ok(());
@@ -82,42 +82,42 @@ pub(crate) fn count_forward(request: &mut Request) -> Result<(), Refused> {
     Ok(())
 }
 
-/// The protocol that a client wants to go on with, WebSocket say.
+/// Returns the protocol that the client wants to upgrade to, such as WebSocket.
 fn upgrade(request: &Request) -> Option<Vec<u8>> {
     let wanted = request.fields.get(Name::Upgrade)?;
     let asks = request.fields.has_word(Name::Connection, "upgrade");
-    // Behind HTTP/2 there would be further requests, which nobody checks.
+    // An HTTP/2 tunnel would carry further requests unchecked.
     let is_http2 = |word: &[u8]| word.get(..2).is_some_and(|two| two.eq_ignore_ascii_case(b"h2"));
     let tunnel = !request.fields.words(Name::Upgrade).any(is_http2);
     (request.version == Version::HTTP_11 && asks && tunnel).then(|| wanted.to_vec())
 }
 
-/// Whether it is a call of gRPC, which needs HTTP/2 all the way.
+/// Returns whether this is a gRPC call, which needs HTTP/2 end to end.
 pub(crate) fn is_grpc(request: &Request) -> bool {
     let is_call = |kind: &[u8]| kind.starts_with(b"application/grpc");
     request.version == Version::HTTP_2 && request.fields.get(Name::ContentType).is_some_and(is_call)
 }
 
-/// Whether an answer says that the instance cannot serve.
+/// Returns whether a response reports that the instance is unavailable.
 pub(crate) fn says_unavailable(response: &Response) -> bool {
     matches!(response.status.as_u16(), 502..=504)
         || response.fields.get(Name::GrpcStatus) == Some(GRPC_UNAVAILABLE.as_bytes())
 }
 
-/// How often a request has come through the server with this mark (RFC 8586). `Via` would say so, too, but
-/// by it nginx stops packing its answers.
+/// Counts a request's passes through the proxy with this mark (RFC 8586). `Via` would work too, but
+/// it makes nginx disable compression.
 pub(crate) fn passes(fields: &Fields, mark: &str) -> usize {
     fields.words(Name::CdnLoop).filter(|word| *word == mark.as_bytes()).count()
 }
 
-/// Drops what concerned the connection that a message came by.
+/// Removes hop-by-hop headers.
 fn drop_hop_by_hop(fields: &mut Fields) {
     fields.remove_listed(Name::Connection, KEPT);
     fields.remove(HOP_BY_HOP);
 }
 
-/// Makes a client's request one for an instance: of HTTP/2 if it is a call of gRPC, else of HTTP/1.1.
-/// `takes_hints`: the instance can tell the client whether it wants the body.
+/// Rewrites a request for an instance: HTTP/2 for gRPC, otherwise HTTP/1.1. With `takes_hints`, the
+/// instance can answer `Expect: 100-continue`.
 pub(crate) fn outgoing(
     request: &mut Request,
     (client, scheme): (&str, &str),
@@ -129,7 +129,7 @@ pub(crate) fn outgoing(
     let Request { fields, target, .. } = request;
     let trailers = fields.has_word(Name::Te, "trailers");
     drop_hop_by_hop(fields);
-    // Its length is written anew from the body.
+    // `Content-Length` is regenerated from the body.
     fields.remove(CLAIMS.and(Name::ContentLength.into()));
     if !asks_first {
         fields.remove(Name::Expect);
@@ -154,17 +154,17 @@ pub(crate) fn outgoing(
         fields.add(Name::Connection, "upgrade");
         fields.add(Name::Upgrade, protocol);
     }
-    // HTTP/2 sends cookies one by one; servers of HTTP/1.1 expect one header (RFC 9113, section 8.2.3).
+    // HTTP/2 splits cookies, but HTTP/1.1 servers expect one header (RFC 9113, section 8.2.3).
     if fields.values(Name::Cookie).nth(1).is_some() {
         let joined = fields.values(Name::Cookie).collect::<Vec<_>>().join(&b"; "[..]);
         fields.set(Name::Cookie, joined);
     }
 }
 
-/// Makes an instance's answer one for a client.
+/// Rewrites an instance's response for the client.
 pub(crate) fn incoming(response: &mut Response) {
     let Response { status, fields } = response;
-    // These two name the protocol that goes on, or that the client has to ask for.
+    // With these statuses, `Upgrade` names the new or required protocol.
     let names_one =
         matches!(*status, StatusCode::SWITCHING_PROTOCOLS | StatusCode::UPGRADE_REQUIRED);
     let protocol = fields.get(Name::Upgrade).filter(|_| names_one).map(<[u8]>::to_vec);
@@ -180,8 +180,8 @@ pub(crate) fn incoming(response: &mut Response) {
     }
 }
 
-/// Where a browser has to ask if the path is only the prefix that names the service: links of the page
-/// would lead out of it otherwise.
+/// Returns a trailing-slash redirect for a browser that requests just the service's prefix.
+/// Relative links would otherwise escape the prefix.
 pub(crate) fn folder(request: &Request, prefix: usize) -> Option<String> {
     if prefix == 0 || request.path().len() != prefix || request.method != Method::GET {
         return None;
@@ -191,7 +191,7 @@ pub(crate) fn folder(request: &Request, prefix: usize) -> Option<String> {
     kinds.any(|kind| kind.starts_with(b"text/html")).then(|| format!("{path}/{query}"))
 }
 
-/// An instance that does not see the prefix sends clients to other places of its own without it.
+/// Adds the stripped path prefix to an instance's redirects to itself.
 pub(crate) fn lead_back(fields: &mut Fields, prefix: &str, host: &str) {
     let Some(place) = fields.text(Name::Location) else { return };
     let (before, path) = match place.split_once("://") {
@@ -205,7 +205,7 @@ pub(crate) fn lead_back(fields: &mut Fields, prefix: &str, host: &str) {
         None if place.starts_with('/') && !place.starts_with("//") => ("", place),
         None => return,
     };
-    // It has read `X-Forwarded-Prefix`.
+    // The instance may already honor `X-Forwarded-Prefix`.
     let knows =
         path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
     if !knows {
@@ -213,7 +213,7 @@ pub(crate) fn lead_back(fields: &mut Fields, prefix: &str, host: &str) {
     }
 }
 
-/// The value of a cookie.
+/// Returns a cookie's value.
 pub(crate) fn cookie<'a>(fields: &'a Fields, name: &str) -> Option<&'a str> {
     let all = fields.values(Name::Cookie).filter_map(|value| str::from_utf8(value).ok());
     let mut pairs = all.flat_map(|v| v.split(';')).filter_map(|pair| pair.trim().split_once('='));

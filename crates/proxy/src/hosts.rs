@@ -1,5 +1,5 @@
-//! Addresses of instances that are registered by the name of their host: whoever asks DNS for a service
-//! wants addresses, and few ask again for a name.
+//! Resolves instances registered by host name. DNS clients want addresses, and few follow up on a
+//! name.
 
 use crate::target::host_port;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 use synod_client::Instance;
 use tokio::runtime::Handle;
 
-/// How long an answer of the system's resolver counts.
+/// Time for which a result from the system resolver is cached.
 const GOOD_FOR: Duration = Duration::from_secs(10);
 
 type Known = BTreeMap<String, (Instant, Vec<IpAddr>)>;
 
-/// See the file's header.
+/// A cache of resolved host names.
 #[derive(Clone, Default)]
 pub(crate) struct Hosts(Arc<Mutex<Known>>);
 
@@ -23,7 +23,7 @@ impl Hosts {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on these hosts are known, as soon as the system's resolver has answered.
+    /// Starts resolving these instances' hosts, and forgets all others.
     pub fn look_up(&self, instances: &[Instance]) {
         let hosts = instances.iter().filter_map(|instance| {
             let (host, _) = host_port(&instance.record.address).ok()?.rsplit_once(':')?;
@@ -35,7 +35,7 @@ impl Hosts {
         hosts.iter().for_each(|host| drop(self.of(host)));
     }
 
-    /// Its addresses, as far as they are known.
+    /// Returns a host's cached addresses, refreshing them in the background.
     pub fn of(&self, host: &str) -> Vec<IpAddr> {
         let mut known = self.known();
         let (since, all) = known.get(host).cloned().unzip();
@@ -46,7 +46,7 @@ impl Hosts {
             let (hosts, host) = (self.clone(), host.to_owned());
             runtime.spawn(async move {
                 let found = tokio::net::lookup_host((&host[..], 0)).await;
-                // Without an answer the last one stays.
+                // On failure, keep the previous result.
                 if let (Ok(found), Some(known)) = (found, hosts.known().get_mut(&host)) {
                     known.1 = found.map(|address| address.ip()).collect();
                 }

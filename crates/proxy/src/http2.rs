@@ -1,4 +1,4 @@
-//! HTTP/2, which is hyper's: clients' connections, and calls of gRPC to instances.
+//! HTTP/2 through hyper: client connections, and gRPC calls to instances.
 
 use crate::body::{Answer, Upload};
 use crate::client_side::{Busy, ClientSide, Watched};
@@ -21,16 +21,16 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-/// Requests at once on one connection.
+/// Maximum concurrent streams per connection.
 const STREAMS_MAX: u32 = 1_000;
-/// What a client may send of one request before an instance has taken it, bytes; and of all.
+/// Flow-control windows in bytes, per stream and per connection.
 const STREAM_WINDOW: u32 = 128 << 10;
 const WINDOW: u32 = 16 << 20;
-/// A connection is asked for a sign of life, and closed without one.
+/// Keep-alive ping interval and timeout.
 const PING_EVERY: Duration = Duration::from_secs(20);
 const PONG_WITHIN: Duration = Duration::from_secs(20);
 
-/// Serves a client's connection to its end.
+/// Serves a client connection until it closes.
 pub(crate) async fn serve(stream: Watched, directory: &Arc<Directory>) {
     let client = stream.client.clone();
     let service = service_fn(|request| answer(directory.clone(), client.clone(), request));
@@ -64,7 +64,7 @@ async fn answer(
     let (parts, body) = request.into_parts();
     let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
     let request = Request {
-        // An instance would take anything else for a URL.
+        // Without a leading slash, an instance would parse the target as a URL.
         target: if path.starts_with('/') || path == "*" { path.into() } else { format!("/{path}") },
         authority: parts.uri.authority().map(|host| host.as_str().to_owned()),
         fields: Fields::from_map(&parts.headers),
@@ -80,10 +80,10 @@ async fn answer(
     Ok(told)
 }
 
-/// The body of an answer. Its request is open while it lasts.
+/// A response body that keeps its request counted as in flight.
 struct Reply {
     body: Answer,
-    /// Why no more will come, if that was not yet said.
+    /// An error deferred to the next poll.
     broken: Option<io::Error>,
     _busy: Busy,
 }
@@ -100,7 +100,7 @@ impl Body for Reply {
             return Poll::Ready(Some(Err(why)));
         }
         match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
-            // The stream will be reset at once. What came before is sent first.
+            // An error resets the stream immediately, so yield to flush earlier data first.
             Some(Err(why)) => {
                 self.broken = Some(why);
                 cx.waker().wake_by_ref();
@@ -119,23 +119,23 @@ impl Body for Reply {
     }
 }
 
-/// Where a call of gRPC goes, as an instance is told.
+/// Builds the URI of a gRPC call to an instance.
 pub(crate) fn uri(request: &Request) -> http::Result<Uri> {
     let host = request.fields.get(Name::Host).unwrap_or_default();
     Uri::builder().scheme("http").authority(host).path_and_query(&request.target).build()
 }
 
-/// A call of gRPC for an instance.
+/// Builds the gRPC request to an instance.
 pub(crate) fn call(request: &Request, uri: Uri, body: Upload) -> http::Request<Upload> {
     let mut call = http::Request::new(body);
     (*call.method_mut(), *call.uri_mut()) = (request.method.clone(), uri);
     (*call.version_mut(), *call.headers_mut()) = (request.version, request.fields.to_map());
-    // `:authority` says it.
+    // `:authority` replaces `Host`.
     call.headers_mut().remove(http::header::HOST);
     call
 }
 
-/// An instance's answer to one.
+/// Splits an instance's gRPC response into head and body.
 pub(crate) fn answered(response: http::Response<Incoming>) -> (Response, Incoming) {
     let (parts, body) = response.into_parts();
     (Response { status: parts.status, fields: Fields::from_map(&parts.headers) }, body)

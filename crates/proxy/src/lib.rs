@@ -1,16 +1,16 @@
-//! The load balancer in front of the registered services; decides by `synod-balance`.
+//! The load balancer for registered services. `synod-balance` makes its decisions.
 //!
-//! **Why a crate**: it runs as a process of its own, so that a flood of requests does not
-//! delay the heartbeats of a node.
+//! **Why a crate**: it runs in its own process, so that a flood of requests does not delay a node's
+//! heartbeats.
 //!
 //! **Invariants**
-//! - A request is sent a second time only if it was not sent before, or if its method is
-//!   idempotent and it has no body.
-//! - Bodies are streamed both ways: what is held of one does not depend on its length.
-//! - Lengths and the chunked encoding are written anew in each direction, and headers that
-//!   concern one connection stay on it. So both sides agree on where a message ends.
-//! - A public listener reaches a service only through a route, and its own responses name none.
-//! - Without the registry the last table stays in use, and its age is shown.
+//! - A request is retried only if it was never delivered, or if it is idempotent and has no body.
+//! - Bodies are streamed in both directions, so memory use does not depend on their length.
+//! - Lengths and chunked encoding are regenerated in each direction, and hop-by-hop headers are not
+//!   forwarded. Both sides therefore agree on where a message ends.
+//! - A public listener reaches a service only through a route, and its own responses name no
+//!   service.
+//! - While the registry is unavailable, the last table stays in use and its age is reported.
 //!
 //! **Must not know**: consensus, the keyspace.
 

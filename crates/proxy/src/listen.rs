@@ -1,4 +1,4 @@
-//! Listeners: one for clients, one for whoever looks after the proxy.
+//! Listeners for client traffic and for the admin pages.
 
 use crate::client_side::{ClientSide, Watched};
 use crate::directory::Directory;
@@ -25,27 +25,27 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
-/// Connections of clients at once; later ones wait in the system's queue.
+/// Maximum concurrent client connections. Others wait in the listen backlog.
 const CONNECTIONS_MAX: u32 = 32_768;
-/// Connections to the pages at once: who waits for news of services has one.
+/// Maximum concurrent admin connections. Each blocking query holds one.
 const PAGES_MAX: u32 = 1_024;
-/// A connection of which a few bytes have come is looked at again so much later.
+/// Delay before peeking again at a partial HTTP/2 preface.
 const PEEK_AGAIN: Duration = Duration::from_millis(5);
-/// After a connection could not be accepted (no more descriptors, say) others are so much later.
+/// Delay after a failed accept, such as when out of file descriptors.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(50);
-/// How often connections to instances are looked at that nobody uses.
+/// Interval between sweeps of idle upstream connections.
 const SWEEP_EVERY: Duration = Duration::from_secs(5);
 
-/// Whom a listener serves.
+/// The kind of clients that a listener serves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Audience {
     /// Trusted clients, which may ask for any service by name and see the details of errors.
     Internal,
-    /// Anybody: only routes are served, and errors name nothing.
+    /// Untrusted clients: only routes are served, and errors are redacted.
     Public,
 }
 
-/// A listener for clients, until it is dropped.
+/// A listener for client traffic. Dropping it stops accepting.
 pub struct Proxy {
     address: SocketAddr,
     directory: Arc<Directory>,
@@ -70,7 +70,7 @@ pub(crate) async fn bind(address: &str) -> io::Result<(TcpListener, SocketAddr)>
     Ok((listener, address))
 }
 
-/// Accepts what comes while there is room. A connection that ends gives its room back.
+/// Waits for a free slot, then accepts a connection. Dropping the permit frees the slot.
 pub(crate) async fn accept(
     listener: &TcpListener,
     free: &Arc<Semaphore>,
@@ -138,13 +138,13 @@ impl Proxy {
         Ok(Proxy { address, directory, stopping, free, tasks: [listening, sweeping] })
     }
 
-    /// Where it listens.
+    /// Returns the bound address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Takes no more requests, and waits until those that are open have their answers, but no
-    /// longer than the settings say. Whether all have.
+    /// Stops accepting requests and waits for those in flight, up to the drain timeout. Returns
+    /// whether all finished.
     pub async fn stop(self) -> bool {
         self.stopping.send_replace(true);
         let all = self.free.acquire_many(CONNECTIONS_MAX);
@@ -158,7 +158,7 @@ impl Drop for Proxy {
     }
 }
 
-/// Serves a client's connection to its end.
+/// Serves a client connection until it closes.
 async fn serve(
     stream: TcpStream,
     from: SocketAddr,
@@ -203,19 +203,19 @@ async fn serve(
     }
     let watched = Watched { stream, client: client.clone(), front };
     if http2 {
-        // Large, and no connection of HTTP/1.1 needs room for it.
+        // Boxed so that HTTP/1.1 connections do not pay for this large future.
         let mut connection = Box::pin(crate::http2::serve(watched, &directory));
         look_after(connection.as_mut(), &client, &times, stop).await;
         return;
     }
     let connection = pin!(crate::http1::server::serve(watched, &directory));
     if let Some(Some(tunnel)) = look_after(connection, &client, &times, stop).await {
-        // It has limits of its own, and the proxy's end does not wait for it.
+        // Tunnels have their own timeout, and shutdown does not wait for them.
         tokio::spawn(tunnel);
     }
 }
 
-/// Whether a client begins as HTTP/2 does (RFC 9113, section 3.4) and no method of HTTP/1.1.
+/// Returns whether the client starts with the HTTP/2 preface (RFC 9113, section 3.4).
 async fn speaks_http2(stream: &TcpStream) -> bool {
     const BEGINS: &[u8] = b"PRI ";
     let mut first = [0; BEGINS.len()];
@@ -226,13 +226,13 @@ async fn speaks_http2(stream: &TcpStream) -> bool {
         if count == BEGINS.len() {
             return true;
         }
-        // Part of the word: what is there does not wake anybody again.
+        // Partial match. Data that is already buffered causes no new wakeup, so poll.
         tokio::time::sleep(PEEK_AGAIN).await;
     }
     false
 }
 
-/// Until a connection ends, stands still for too long, or shall end and has answered.
+/// Drives a connection until it ends, times out, or has drained after shutdown.
 async fn look_after<C: Future>(
     mut connection: Pin<&mut C>,
     client: &ClientSide,
@@ -244,14 +244,15 @@ async fn look_after<C: Future>(
             biased;
             done = connection.as_mut() => return Some(done),
             _ = stop.wait_for(|stopping| *stopping), if !client.is_closing() => client.close(),
-            // A head that begins meanwhile is due no sooner than that.
+            // A head that starts during this sleep cannot time out any sooner.
             () = tokio::time::sleep(left.min(times.head)) => {}
         }
     }
     None
 }
 
-/// The listener of the pages: `/metrics` for Prometheus, `/` for people. Until it is dropped.
+/// The admin listener: `/metrics` for Prometheus and a status page at `/`. Dropping it stops
+/// accepting.
 pub struct Pages {
     address: SocketAddr,
     task: JoinHandle<()>,
@@ -263,7 +264,7 @@ impl Pages {
         Pages::start_with(address, directory, None).await
     }
 
-    /// The same for programs that register themselves, too.
+    /// Like [`Pages::start`], but also accepts service registrations through `registrar`.
     pub async fn start_with(
         address: &str,
         directory: Arc<Directory>,
@@ -293,7 +294,7 @@ impl Pages {
                     });
                     let mut server = http1::Builder::new();
                     server.timer(TokioTimer::new()).header_read_timeout(Duration::from_secs(30));
-                    // Whoever leaves early does not matter.
+                    // Ignore early disconnects.
                     let _ = server.serve_connection(TokioIo::new(stream), answer).await;
                     drop(permit);
                 });
@@ -302,7 +303,7 @@ impl Pages {
         Ok(Pages { address, task })
     }
 
-    /// Where it listens.
+    /// Returns the bound address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }

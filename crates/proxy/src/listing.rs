@@ -1,4 +1,4 @@
-//! A service's instances, for whoever finds them by himself: DNS, Consul's API, scrapers.
+//! Instance listings for client-side discovery: DNS, Consul's API and scrapers.
 
 use crate::directory::{Directory, Registry};
 use crate::target::host_port;
@@ -15,7 +15,7 @@ pub(crate) struct Listed {
 }
 
 impl Listed {
-    /// What it is in a service that has one active instance.
+    /// Returns the instance's role in an active/passive service.
     pub fn role(&self) -> Option<&'static str> {
         match self.instance.record.mode {
             ServiceMode::ActiveActive => None,
@@ -24,25 +24,25 @@ impl Listed {
         }
     }
 
-    /// That, and what it says of itself.
+    /// Returns the role followed by the instance's own tags.
     pub fn tags(&self) -> impl Iterator<Item = &str> {
         self.role().into_iter().chain(self.instance.record.tags.iter().map(String::as_str))
     }
 
-    /// Whether it has a tag, in whatever letters.
+    /// Returns whether the instance has `tag`, ignoring case.
     pub fn has_tag(&self, tag: &str) -> bool {
         self.tags().any(|own| own.eq_ignore_ascii_case(tag))
     }
 }
 
 impl Directory {
-    /// Whether any table was read yet.
+    /// Returns whether a table has been loaded.
     pub(crate) fn is_known(&self) -> bool {
         !matches!(self.state(), Registry::Unknown(_))
     }
 
-    /// The instances of a service, whatever letters its name is written in; `None`: there is no such
-    /// service.
+    /// Returns a service's instances, or `None` for an unknown service. The name is
+    /// case-insensitive.
     pub(crate) fn listed(&self, service: &str) -> Option<Vec<Listed>> {
         let services = self.services();
         let same = || services.values().find(|s| s.name.eq_ignore_ascii_case(service));

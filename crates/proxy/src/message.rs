@@ -1,4 +1,4 @@
-//! Requests and responses without their bodies, whichever version of HTTP brings them.
+//! Request and response heads, independent of the HTTP version.
 
 use crate::fields::Fields;
 use http::{Method, StatusCode, Version};
@@ -7,11 +7,11 @@ pub(crate) struct Request {
     pub method: Method,
     /// Path and query, or `*`.
     pub target: String,
-    /// The host that its first line names, or `:authority`.
+    /// The host from the request target or `:authority`.
     pub authority: Option<String>,
     pub version: Version,
     pub fields: Fields,
-    /// Bytes of its body, if that is known before it ends.
+    /// Body length, if known in advance.
     pub length: Option<u64>,
 }
 
@@ -35,12 +35,12 @@ impl Response {
         Response { status, fields: Fields::default() }
     }
 
-    /// Whether another one follows it.
+    /// Returns whether this is a 1xx response that another response follows.
     pub fn is_interim(&self) -> bool {
         self.status.is_informational() && self.status != StatusCode::SWITCHING_PROTOCOLS
     }
 
-    /// Whether it has no body, whatever its fields say (RFC 9112, section 6.3).
+    /// Returns whether the response has no body, regardless of its headers (RFC 9112, section 6.3).
     pub fn is_bare(&self, asked_for_head: bool) -> bool {
         asked_for_head
             || self.status.is_informational()

@@ -1,9 +1,9 @@
-//! What is counted.
+//! The proxy's counters.
 
 use http::StatusCode;
 use synod_metrics::{Counter, Gauge};
 
-/// Answers by the first digit of their status, with HAProxy's names.
+/// Response counts by status class, named as in HAProxy.
 #[derive(Default)]
 pub(crate) struct Responses([Counter; 6]);
 
@@ -20,40 +20,40 @@ impl Responses {
     }
 }
 
-/// Upper bounds of the buckets for requests, microseconds.
+/// Upper bounds of the latency buckets, in microseconds.
 pub(crate) const BOUNDS_US: [u64; 14] = [
     500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
     2_500_000, 10_000_000, 60_000_000,
 ];
 
-/// The side of the clients.
+/// Frontend (client-side) counters.
 #[derive(Default)]
 pub(crate) struct Front {
     pub connections: Counter,
     pub open: Gauge,
     pub requests: Counter,
-    /// Requests that were no HTTP, or could be read in two ways.
+    /// Invalid or ambiguous requests.
     pub malformed: Counter,
     pub responses: Responses,
     pub bytes_in: Counter,
     pub bytes_out: Counter,
-    /// Questions to DNS that were answered.
+    /// DNS queries answered.
     pub names: Counter,
 }
 
-/// One service.
+/// Per-service counters.
 #[derive(Default)]
 pub(crate) struct ServiceCounters {
     pub requests: Counter,
     pub responses: Responses,
     pub waiting: Gauge,
-    /// Sent again, to the same instance or another.
+    /// Retries on the same instance; `redispatches` counts those on another.
     pub retries: Counter,
     pub redispatches: Counter,
     pub ejections: Counter,
 }
 
-/// One instance.
+/// Per-instance counters.
 #[derive(Default)]
 pub(crate) struct ServerCounters {
     pub connections: Counter,
@@ -61,12 +61,13 @@ pub(crate) struct ServerCounters {
     pub responses: Responses,
     pub connection_errors: Counter,
     pub response_errors: Counter,
-    /// What [`ServerCounters::news`] has given in all.
+    /// Totals already reported by [`ServerCounters::news`].
     given: [Counter; 3],
 }
 
 impl ServerCounters {
-    /// Requests since the last call, those that failed, and those among these that were answered.
+    /// Returns the requests, failures and 5xx responses since the last call. Failures include the
+    /// 5xx responses.
     pub fn news(&self) -> [u64; 3] {
         let answered = self.responses.each().filter(|(class, _)| *class == "5xx");
         let answered = answered.map(|(_, count)| count).sum::<u64>();

@@ -1,6 +1,7 @@
-//! What DNS answers: `web.service.synod` is wherever the service's clients should be sent.
+//! DNS responses: `web.service.synod` resolves to the instances that should receive the service's
+//! traffic.
 //!
-//! **Invariant**: an answer that does not fit has whole records, and says that there are more.
+//! **Invariant**: a truncated response contains only whole records and has the TC flag set.
 
 use crate::directory::Directory;
 use crate::listing::Listed;
@@ -11,29 +12,28 @@ use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// How long an answer may be kept, s; also that there is no such name.
+/// TTL in seconds, also for negative caching.
 const TTL: u32 = 1;
-/// Bytes of an answer in one packet: what every network passes, and what clients take that say
-/// nothing of it.
+/// Maximum UDP response sizes: with EDNS (safe on any network) and without.
 const PACKET_MAX: usize = 1_232;
 const PACKET_PLAIN: usize = 512;
-/// Bytes of an answer on a connection.
+/// Maximum TCP response size.
 const STREAM_MAX: usize = u16::MAX as usize;
-/// Instances in one answer.
+/// Maximum instances per response.
 const INSTANCES_MAX: usize = 1_000;
-/// The names of services end with this and the domain, those of addresses with that.
+/// Subdomains for service names and for encoded addresses.
 const SERVICE: &str = "service";
 const ADDRESS: &str = "addr";
-/// The domain's server is called so.
+/// Label of the zone's name server.
 const SERVER: &str = "ns";
 
-/// How a question came.
+/// The context of a query.
 #[derive(Clone, Copy)]
 pub(crate) struct Came {
     pub way: Way,
-    /// The address that it was sent to; unspecified if that is not known.
+    /// Local address that received the query; unspecified if unknown.
     pub to: IpAddr,
-    /// It differs from question to question, so that all instances come first now and then.
+    /// Shuffle seed. It varies per query so that every instance comes first sometimes.
     pub turn: u64,
 }
 
@@ -43,25 +43,25 @@ pub(crate) enum Way {
     Stream,
 }
 
-/// What a name stands for.
+/// The result of a name lookup.
 enum Found {
     Instances(Vec<Listed>),
-    /// The same by a name that has their ports alone.
+    /// Instances under a name that has only SRV records.
     Ports(Vec<Listed>),
     Address(IpAddr),
-    /// The domain itself.
+    /// The zone apex.
     Zone,
-    /// It exists, and has no records of its own.
+    /// The name exists but has no records.
     Nothing,
-    /// There is none.
+    /// The name does not exist.
     Unknown,
-    /// Others know it.
+    /// The name is outside the zone.
     Elsewhere,
-    /// The services are not known yet.
+    /// The service table is not loaded yet.
     NotYet,
 }
 
-/// Answers a message; `None`: it is no question.
+/// Answers a DNS message, or returns `None` if it is not a query.
 pub(crate) fn answer(directory: &Directory, asked: &[u8], came: Came) -> Option<Vec<u8>> {
     let way = came.way;
     let asked = Message::from_vec(asked).ok()?;
@@ -99,7 +99,7 @@ pub(crate) fn answer(directory: &Directory, asked: &[u8], came: Came) -> Option<
     fitting(told, room)
 }
 
-/// What a name stands for. `here` is this server's address.
+/// Looks up a name. `here` is this server's address.
 fn find(directory: &Directory, name: &Name, here: IpAddr) -> Found {
     let labels: Vec<String> =
         name.iter().map(|label| String::from_utf8_lossy(label).to_lowercase()).collect();
@@ -116,14 +116,14 @@ fn find(directory: &Directory, name: &Name, here: IpAddr) -> Found {
         _ => return Found::Elsewhere,
     };
     match rest {
-        // Resolvers ask for the ends of a name first, and give up if there is no such name (RFC 8020).
+        // Resolvers query suffixes first and stop at NXDOMAIN (RFC 8020).
         [] | [SERVICE | ADDRESS] => Found::Nothing,
         [tag] | [tag, SERVICE] if tag.starts_with('_') => Found::Nothing,
         [SERVER] if here.is_unspecified() => Found::Nothing,
         [SERVER] => Found::Address(here),
         [hex, ADDRESS] => address(hex).map_or(Found::Unknown, Found::Address),
         _ if !directory.is_known() => Found::NotYet,
-        // As RFC 2782 has it, with a tag for the protocol.
+        // RFC 2782 form, with a tag in place of the protocol.
         [service, tag, SERVICE] | [service, tag]
             if service.starts_with('_') && tag.starts_with('_') =>
         {
@@ -131,7 +131,7 @@ fn find(directory: &Directory, name: &Name, here: IpAddr) -> Found {
             offered(directory, &service[1..], tag).map_or(Found::Unknown, Found::Ports)
         }
         [tag @ .., service, SERVICE] => {
-            // A service's own name may have dots, too.
+            // A service name may itself contain dots.
             let whole = offered(directory, &rest[..rest.len() - 1].join("."), None);
             let tagged = || offered(directory, service, Some(&tag.join(".")));
             whole.or_else(tagged).map_or(Found::Unknown, Found::Instances)
@@ -140,8 +140,7 @@ fn find(directory: &Directory, name: &Name, here: IpAddr) -> Found {
     }
 }
 
-/// The instances that clients should be sent to; `None`: there is no such service, or no instance has that
-/// tag.
+/// Returns the instances that should receive traffic, or `None` if the service or tag is unknown.
 fn offered(directory: &Directory, service: &str, tag: Option<&str>) -> Option<Vec<Listed>> {
     let mut all = directory.listed(service)?;
     if let Some(tag) = tag {
@@ -152,8 +151,7 @@ fn offered(directory: &Directory, service: &str, tag: Option<&str>) -> Option<Ve
     Some(all)
 }
 
-/// The address that a name such as `7f000001.addr.synod` has in it: services with ports need hosts
-/// with names.
+/// Decodes the address in a name such as `7f000001.addr.synod`. SRV targets must be names.
 fn address(hex: &str) -> Option<IpAddr> {
     match hex.len() {
         8 => Some(Ipv4Addr::from_bits(u32::from_str_radix(hex, 16).ok()?).into()),
@@ -162,7 +160,7 @@ fn address(hex: &str) -> Option<IpAddr> {
     }
 }
 
-/// The name of a host: its own, or one that stands for its address.
+/// Returns an instance's host name, or a name that encodes its address.
 fn host(listed: &Listed, domain: &str) -> Option<Name> {
     let text = match listed.host.parse() {
         Ok(IpAddr::V4(ip)) => format!("{:08x}.{ADDRESS}.{domain}.", ip.to_bits()),
@@ -181,7 +179,7 @@ fn of_address(name: &Name, ip: IpAddr, kind: RecordType) -> Option<Record> {
     Some(Record::from_rdata(name.clone(), TTL, data))
 }
 
-/// The records that a question is answered with.
+/// Adds the records and response code for a lookup result.
 fn fill(
     told: &mut Message,
     name: &Name,
@@ -221,12 +219,12 @@ fn fill(
         }
     }
     if told.answers.is_empty() {
-        // It tells for how long there is nothing.
+        // The SOA record carries the negative-caching TTL.
         told.authorities.extend(start_of(domain));
     }
 }
 
-/// Each question has another order.
+/// Shuffles the instances for one query.
 fn shuffled(mut all: Vec<Listed>, turn: u64) -> Vec<Listed> {
     let place =
         |l: &Listed| synod_base::hash64(&[&turn.to_le_bytes(), l.instance.instance.as_bytes()]);
@@ -244,7 +242,7 @@ fn addresses(name: &Name, kind: RecordType, all: &[Listed], directory: &Director
     });
     let ips = ips.filter(|ip: &IpAddr| seen.insert(*ip));
     let records = ips.filter_map(|ip| of_address(name, ip, kind)).collect();
-    // A name with an address of either kind is no alias: musl would follow that, and fail.
+    // Use a CNAME only if there is no address of either family: musl would follow it and fail.
     match all.first().filter(|_| seen.is_empty()).and_then(|l| host(l, &directory.settings.domain))
     {
         Some(target) => vec![Record::from_rdata(name.clone(), TTL, RData::CNAME(CNAME(target)))],
@@ -275,7 +273,7 @@ fn start_of(domain: &str) -> Option<Record> {
     Some(Record::from_rdata(zone, TTL, RData::SOA(data)))
 }
 
-/// The message in so many bytes.
+/// Encodes the message, truncating it to `room` bytes.
 fn fitting(mut told: Message, room: usize) -> Option<Vec<u8>> {
     loop {
         let bytes = told.to_vec().ok()?;
@@ -283,7 +281,7 @@ fn fitting(mut told: Message, room: usize) -> Option<Vec<u8>> {
             return Some(bytes);
         }
         if !told.additionals.is_empty() {
-            // Whoever needs them asks for them.
+            // Clients can query these separately.
             told.additionals.clear();
             continue;
         }

@@ -1,4 +1,4 @@
-//! What the proxy shows of itself: a page for people, and what became of a request.
+//! The admin pages: status overview and request traces.
 
 use crate::directory::{Directory, Registry};
 use crate::exposition;
@@ -10,7 +10,7 @@ use hyper::body::{Bytes, Incoming};
 use std::fmt::Write;
 use synod_balance::Standing;
 
-/// Below it is what became of a request, by its id.
+/// Path prefix for looking up a request trace by ID.
 const REQUESTS: &str = "/requests/";
 
 pub(crate) fn answer(directory: &Directory, request: &Request<Incoming>) -> Response<Full<Bytes>> {
@@ -33,7 +33,7 @@ pub(crate) fn answer(directory: &Directory, request: &Request<Incoming>) -> Resp
     response
 }
 
-/// What became of a request, as JSON.
+/// Returns a request's trace as JSON.
 fn became(directory: &Directory, id: &str) -> (StatusCode, String) {
     let id = percent_encoding::percent_decode_str(id).decode_utf8_lossy();
     match directory.accounts.tell(directory, &id) {
@@ -45,7 +45,7 @@ fn became(directory: &Directory, id: &str) -> (StatusCode, String) {
     }
 }
 
-/// Whether an instance gets requests, and why not.
+/// Describes whether an instance receives requests and, if not, why.
 pub(crate) fn standing(seen: &Seen) -> String {
     match seen.endpoint.standing {
         Standing::Up => "gets requests".to_owned(),

@@ -1,5 +1,5 @@
-//! HTTP/1.1 to an instance: one request at a time, on a connection that is read and written by
-//! whoever asks.
+//! An HTTP/1.1 connection to an instance. It carries one request at a time and is driven by the
+//! requesting task.
 
 use crate::acked::acked;
 use crate::body::{Rest, Upload};
@@ -20,40 +20,40 @@ use tokio::io::AsyncWrite;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
 
-/// Of a body, what is kept until it is known that the instance has read it, bytes.
+/// Maximum body bytes buffered for replay in case the instance never read them.
 const KEPT_MAX: usize = 256 << 10;
-/// Interim answers to one request.
+/// Maximum 1xx responses per request.
 const INTERIM_MAX: usize = 1_000;
 
-/// A connection.
+/// An upstream HTTP/1.1 connection.
 pub(crate) struct Plain {
     stream: TcpStream,
     inbox: Inbox,
     out: Outbox,
-    /// Bytes that were sent in all.
+    /// Total bytes sent.
     sent: u64,
-    /// The instance, or its system, has cut it without closing it.
+    /// The peer reset the connection.
     cut: bool,
-    /// One for all requests: to move a timer costs far less than to set one.
+    /// Shared by all requests, because resetting a timer is much cheaper than creating one.
     alarm: Pin<Box<Sleep>>,
     asked: Asked,
 }
 
-/// Of the present request.
+/// The state of the current request.
 struct Asked {
-    /// Bytes that were sent before it.
+    /// Bytes sent before this request.
     before: u64,
     for_head: bool,
-    /// The rest of its body, how long that is said to be, and when it moved last.
+    /// The unsent body, its declared remaining length, and the time of its last progress.
     upload: Rest,
     left: u64,
     moved: Instant,
-    /// What was taken of the body, if it is not too much, and its bytes.
+    /// Replay buffer and its size; `None` once the body cannot be replayed.
     kept: Option<(VecDeque<Bytes>, usize)>,
-    /// The client has broken off the body, or spoilt it.
+    /// The client aborted the body or sent a malformed one.
     lost_client: bool,
     interim: usize,
-    /// Both sides mean to go on behind the answer.
+    /// Whether the connection is kept alive after the response.
     stays: bool,
 }
 
@@ -72,7 +72,8 @@ impl Asked {
         }
     }
 
-    /// The next piece of the body. One that ends too early must not look whole to the instance.
+    /// Polls for the next request body frame. A truncated body must not look complete to the
+    /// instance.
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>>> {
         let Some(upload) = &mut self.upload.0 else { return Poll::Ready(Ok(None)) };
         let frame = match ready!(Pin::new(upload).poll_frame(cx)) {
@@ -107,17 +108,17 @@ impl Plain {
         Box::new(Plain { stream, inbox, out, sent: 0, cut: false, alarm, asked })
     }
 
-    /// Whether the instance has neither closed it nor said anything unasked.
+    /// Returns whether the instance has neither closed the connection nor sent unsolicited data.
     pub fn is_usable(&mut self) -> bool {
         self.stream.try_read(&mut [0]).is_err_and(|e| e.kind() == ErrorKind::WouldBlock)
     }
 
-    /// For another protocol: what came of it already, and the rest.
+    /// Returns the buffered input and the stream, for a protocol upgrade.
     pub fn into_bytes(self) -> (Inbox, TcpStream) {
         (self.inbox, self.stream)
     }
 
-    /// This request is sent while its answer is waited for.
+    /// Queues a request, which is sent while its response is polled.
     pub fn ask(&mut self, request: &Request, body: Upload) {
         self.out.request(request);
         self.asked = Asked {
@@ -128,8 +129,8 @@ impl Plain {
         };
     }
 
-    /// The head of the answer; `None`: the instance has had all that there is of the request for so long.
-    /// Interim answers go to the client that takes hints.
+    /// Waits for the response head, forwarding 1xx responses to `hints`. Returns `None` if `within`
+    /// passes without a response or upload progress.
     pub async fn answer(
         &mut self,
         within: Duration,
@@ -148,14 +149,14 @@ impl Plain {
         .await
     }
 
-    /// Whether it was the client that spoilt the request.
+    /// Returns whether the client caused the request to fail.
     pub fn has_lost_client(&self) -> bool {
         self.asked.lost_client
     }
 
-    /// The body, if the instance has surely read nothing of the request: it may close a connection that was
-    /// kept at the very moment, and then its kernel takes nothing more. A connection that is cut instead of
-    /// closed says nothing: what was read may not have been acknowledged yet.
+    /// Returns the body for a retry if the instance certainly read none of the request. An instance
+    /// may close a pooled connection just as it is reused, and its kernel then acknowledges nothing
+    /// more. A reset proves nothing, since data may have been read but not yet acknowledged.
     pub fn unread(mut self) -> Option<Upload> {
         let before = self.asked.before;
         let was_not_taken = || {
@@ -168,7 +169,7 @@ impl Plain {
         Some(if kept.is_empty() { rest } else { Upload::Again(kept, Box::new(rest)) })
     }
 
-    /// Sends what there is; ready when all of the request is on its way.
+    /// Sends the available data; ready once the whole request is written.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
         loop {
             let mut waits = false;
@@ -189,7 +190,7 @@ impl Plain {
         }
     }
 
-    /// The system tells once that a connection was cut; after that it has ended, like any other.
+    /// Remembers a reset. The kernel reports it only once, and later reads see a normal EOF.
     fn note(&mut self, e: Error) -> Error {
         self.cut |= e.kind() == ErrorKind::ConnectionReset;
         e
@@ -200,8 +201,8 @@ impl Plain {
         cx: &mut Context<'_>,
         hints: Option<&Connection>,
     ) -> Poll<Result<Response>> {
-        // It may refuse a long body before it has all of it, and close: then its answer counts. Of a
-        // connection that has ended, all that came can be read, and then its end.
+        // An instance may reject a long body early and close, and that response counts. After a
+        // write error, the received data can still be read up to EOF.
         let unsent = match self.poll_send(cx) {
             Poll::Ready(Err(e)) if self.asked.lost_client => return Poll::Ready(Err(e)),
             Poll::Ready(Err(e)) => Some(e),
@@ -234,19 +235,19 @@ impl Plain {
         }
     }
 
-    /// Bytes that are left of the answer's body, if that is known.
+    /// Returns the remaining length of the response body, if known.
     pub fn length(&self) -> Option<u64> {
         self.inbox.length()
     }
 
-    /// The next piece of the answer's body.
+    /// Polls for the next response body frame.
     pub fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>>>> {
-        // The request may still be on its way. If the instance does not take it, the answer is worth as much.
+        // The upload may still be in progress. If it fails, the response is still valid.
         if !self.is_sent()
             && let Poll::Ready(Err(_)) = self.poll_send(cx)
         {
             (self.out, self.asked.upload, self.asked.stays) = Default::default();
-            // It may wait for the rest. To say that none comes fails only on a connection that has ended.
+            // The instance may be waiting for the rest. Shutdown fails only on a closed connection.
             let _ = Pin::new(&mut self.stream).poll_shutdown(cx);
         }
         self.inbox.poll_frame(&mut self.stream, cx)
@@ -256,7 +257,7 @@ impl Plain {
         self.asked.upload.0.is_none() && self.out.is_empty()
     }
 
-    /// Whether it can take another request.
+    /// Returns whether the connection can take another request.
     pub fn is_free(&self) -> bool {
         let is_read = self.inbox.is_at_end() && self.inbox.unread().is_empty();
         self.asked.stays && self.is_sent() && is_read

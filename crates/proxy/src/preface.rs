@@ -1,27 +1,27 @@
-//! The PROXY protocol, versions 1 and 2: what another load balancer in front says of its client.
-//! It is expected on all connections of a listener or on none, and never guessed: whoever could
-//! choose would choose his address.
+//! The PROXY protocol, versions 1 and 2, by which a load balancer in front passes on the client's
+//! address. A listener requires it on all connections or none. Auto-detection would let clients
+//! spoof their address.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
-/// What version 2 begins with.
+/// Version 2 signature.
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
-/// Version 2's head: signature, command, family, length.
+/// Size of the version 2 header: signature, command, family and length.
 const HEAD: usize = 16;
-/// Longest line of version 1, its end with it.
+/// Maximum version 1 line length, including CRLF.
 const LINE_MAX: usize = 107;
-/// Longest rest of version 2, bytes: addresses, and more that is passed over.
+/// Maximum version 2 payload in bytes: addresses and ignored extensions.
 const REST_MAX: usize = 4 << 10;
 
 fn bad(why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("no PROXY protocol: {why}"))
 }
 
-/// Takes it off the beginning of a connection; gives who the client is, `direct` if the one in front
-/// speaks for himself.
+/// Consumes the PROXY header and returns the client's address, or `direct` if the header names no
+/// client.
 pub(crate) async fn read(stream: &mut TcpStream, direct: SocketAddr) -> io::Result<SocketAddr> {
     let mut first = [0; SIGNATURE.len()];
     stream.read_exact(&mut first).await?;
@@ -31,7 +31,7 @@ pub(crate) async fn read(stream: &mut TcpStream, direct: SocketAddr) -> io::Resu
             if line.len() == LINE_MAX {
                 return Err(bad("its line does not end"));
             }
-            // One byte at a time: what follows is not this one's.
+            // Read byte by byte so as not to consume the data after the header.
             line.push(stream.read_u8().await?);
         }
         return Ok(of_line(&line).ok_or_else(|| bad("its line cannot be read"))?.unwrap_or(direct));
@@ -48,7 +48,8 @@ pub(crate) async fn read(stream: &mut TcpStream, direct: SocketAddr) -> io::Resu
     Ok(client.ok_or_else(|| bad("its addresses cannot be read"))?.unwrap_or(direct))
 }
 
-/// `PROXY TCP4 CLIENT SERVER PORT PORT`. `None`: it is wrong; `Some(None)`: the client is not known.
+/// Parses `PROXY TCP4 CLIENT SERVER PORT PORT`. Returns `None` if invalid, `Some(None)` if the
+/// client is unknown.
 fn of_line(line: &[u8]) -> Option<Option<SocketAddr>> {
     let line = std::str::from_utf8(line).ok()?.strip_suffix("\r\n")?;
     let words: Vec<&str> = line.split(' ').collect();
@@ -63,11 +64,11 @@ fn of_line(line: &[u8]) -> Option<Option<SocketAddr>> {
     }
 }
 
-/// The same of version 2.
+/// Parses a version 2 header, with results as for `of_line`.
 fn of_bytes(command: u8, family: u8, rest: &[u8]) -> Option<Option<SocketAddr>> {
     let port = |at: usize| Some(u16::from_be_bytes(rest.get(at..at + 2)?.try_into().ok()?));
     match (command, family >> 4) {
-        // The one in front asks for himself, for his health checks say.
+        // LOCAL: the load balancer's own connection, such as a health check.
         (0x20, _) => Some(None),
         (0x21, 1) => {
             let ip: [u8; 4] = rest.get(..4)?.try_into().ok()?;

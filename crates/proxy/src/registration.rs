@@ -1,4 +1,4 @@
-//! Services that programs register by Consul's API, as they do at the agent on their machine.
+//! Service registration through Consul's agent API.
 
 use crate::discovery::{go_duration, not_built, words};
 use http::{Method, Request, Response, StatusCode};
@@ -11,16 +11,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use synod_coord::Report;
 
-/// Bytes of a registration.
+/// Maximum size of a registration in bytes.
 const BODY_MAX: usize = 64 << 10;
-/// How often is checked if the registration does not say.
+/// Default check interval.
 const EVERY: Duration = Duration::from_secs(10);
-/// How often is looked whether a report is too old.
+/// Interval at which TTL checks are tested for expiry.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Where a program is that names no address: beside the proxy.
+/// Default service address: the proxy's own host.
 const HERE: &str = "127.0.0.1";
 const AGENT: &str = "/v1/agent/";
-/// Kinds of checks that are not built, by the field that asks for them.
+/// Fields that select unsupported check types.
 const NOT_BUILT: [&str; 9] = [
     "args",
     "script",
@@ -33,55 +33,55 @@ const NOT_BUILT: [&str; 9] = [
     "osservice",
 ];
 
-/// What a program says of itself.
+/// A service instance's registration.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Registration {
-    /// By which it is deregistered.
+    /// ID used to deregister.
     pub id: String,
-    /// The service that it is an instance of.
+    /// Service name.
     pub service: String,
     /// `HOST:PORT`.
     pub address: String,
-    /// Its share of the requests beside the others'.
+    /// Relative load-balancing weight.
     pub weight: Option<u32>,
-    /// What it says of itself, in words.
+    /// Free-form tags.
     pub tags: Vec<String>,
-    /// Its release (`Meta.version`).
+    /// Version, from `Meta.version`.
     pub version: String,
-    /// How its health is checked, as `--check` of `synod service register` has it.
+    /// Health checks, in the `--check` syntax of `synod service register`.
     pub checks: Vec<String>,
-    /// The ids of these checks, by which it reports.
+    /// Check IDs, used in TTL updates.
     pub check_ids: Vec<String>,
-    /// Checks by HTTP fail at a redirect.
+    /// Whether HTTP checks fail on a redirect.
     #[serde(default)]
     pub no_redirects: bool,
-    /// The `Status` that it has until its first report is due; empty: it is critical.
+    /// Initial `Status` until the first report is due; critical if empty.
     #[serde(default)]
     pub begins: String,
-    /// Between two checks.
+    /// Check interval.
     pub every: Duration,
-    /// It is deregistered when it has failed for so long.
+    /// Deregisters the instance after it has failed for this long.
     pub gone_after: Option<Duration>,
 }
 
-/// Whether a report was taken, in a moment.
+/// A future for the outcome of a report or registration.
 pub type Reported = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
 
-/// Who keeps instances registered and checks them.
+/// Keeps instances registered and runs their health checks.
 pub trait Registrar: Send + Sync {
-    /// From now on there is this instance, instead of one with the same id.
+    /// Registers an instance, replacing any with the same ID.
     fn register(&self, one: Registration) -> Result<(), String>;
     /// Resolves when the cluster lists the instance; fails if it refuses, or takes too long.
     fn confirm(self: Arc<Self>, one: Registration) -> Reported;
-    /// It is gone; whether it was there.
+    /// Deregisters an instance and returns whether it existed.
     fn deregister(&self, id: &str) -> Result<bool, String>;
-    /// It says itself how it is. Words of a healthy one are a warning.
+    /// Records an instance's own health report. A healthy report with a message is a warning.
     fn report(&self, one: &Registration, report: Report) -> Reported;
-    /// Those that there are.
+    /// Returns all registrations.
     fn all(&self) -> Vec<Registration>;
 }
 
-/// Whether a request is for the agent that registers.
+/// Returns whether a request is for the registration API.
 pub(crate) fn is_mine<T>(request: &Request<T>) -> bool {
     let Some(path) = request.uri().path().strip_prefix(AGENT) else { return false };
     let path = path.trim_end_matches('/');
@@ -95,7 +95,7 @@ fn done() -> Response<Full<Bytes>> {
     Response::new(Full::default())
 }
 
-/// Answers it.
+/// Handles a registration API request.
 pub(crate) async fn answer(
     registrar: Option<&Arc<dyn Registrar>>,
     request: Request<Incoming>,
@@ -166,7 +166,7 @@ pub(crate) async fn answer(
     }
 }
 
-/// What one of Consul's words for a check's status says.
+/// Converts a Consul check status into a report.
 fn report(status: &str, why: String) -> Result<Report, String> {
     match status {
         "passing" => Ok(Report { healthy: true, why: String::new() }),
@@ -177,7 +177,7 @@ fn report(status: &str, why: String) -> Result<Report, String> {
 }
 
 async fn register(registrar: &Arc<dyn Registrar>, one: Registration) -> Response<Full<Bytes>> {
-    // Who registers again, to be sure, keeps the status that it has.
+    // Repeating an identical registration keeps the current status.
     let first = report(&one.begins, "it has begun so".into()).ok();
     let first = first.filter(|first| first.healthy && !registrar.all().contains(&one));
     if let Err(why) = registrar.register(one.clone()) {
@@ -213,7 +213,8 @@ fn listed(all: &[Registration]) -> Response<Full<Bytes>> {
     response
 }
 
-/// A field, however its name is written: Consul takes `CheckID`, `check_id` and `checkid`.
+/// Looks up a field ignoring case and underscores, as Consul accepts `CheckID`, `check_id` and
+/// `checkid`.
 fn field<'a>(of: &'a Value, name: &str) -> Option<&'a Value> {
     let same = |key: &str| key.replace('_', "").eq_ignore_ascii_case(name);
     let (_, found) = of.as_object()?.iter().find(|(key, _)| same(key))?;
@@ -279,7 +280,7 @@ fn read_one(said: &Value) -> Result<Registration, String> {
         one.no_redirects |= field(check, "disableredirects").is_some_and(|said| said == true);
         if let Some(status) = text(check, "status") {
             report(&status, String::new())?;
-            // The others are made at once, and tell how it is.
+            // Other check types run immediately and need no initial status.
             if field(check, "ttl").is_some() {
                 one.begins = status;
             }

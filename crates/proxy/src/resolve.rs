@@ -1,4 +1,4 @@
-//! The sockets of DNS.
+//! The DNS server's UDP and TCP listeners.
 
 use crate::directory::Directory;
 use crate::listen::{accept, bind};
@@ -13,23 +13,23 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
-/// Bytes of a question.
+/// Maximum query size in bytes.
 const QUESTION_MAX: usize = 4 << 10;
-/// Connections at once.
+/// Maximum concurrent TCP connections.
 const CONNECTIONS_MAX: usize = 256;
-/// How long a connection may say nothing.
+/// Idle timeout for TCP connections.
 const SILENT_FOR: Duration = Duration::from_secs(10);
-/// After a packet could not be received the next is taken so much later.
+/// Delay after a failed UDP receive.
 const AGAIN_AFTER: Duration = Duration::from_millis(10);
 
-/// A server of names, until it is dropped.
+/// A DNS server. Dropping it stops the listeners.
 pub struct Names {
     address: SocketAddr,
     tasks: [JoinHandle<()>; 2],
 }
 
 impl Names {
-    /// Answers on `HOST:PORT`, by packets and on connections.
+    /// Listens on `HOST:PORT` over UDP and TCP.
     pub async fn start(address: &str, directory: Arc<Directory>) -> io::Result<Names> {
         let (listener, address) = bind(address).await?;
         let socket = UdpSocket::bind(address).await?;
@@ -38,7 +38,7 @@ impl Names {
         let packets = tokio::spawn(async move {
             let mut asked = [0; QUESTION_MAX];
             loop {
-                // An error is about an answer to somebody who is gone.
+                // Errors here stem from an earlier response to a client that is gone.
                 let Ok((count, from)) = socket.recv_from(&mut asked).await else {
                     tokio::time::sleep(AGAIN_AFTER).await;
                     continue;
@@ -56,7 +56,7 @@ impl Names {
             while let Some((stream, _, permit)) = accept(&listener, &free).await {
                 let (directory, turns) = (directory.clone(), turns.clone());
                 tokio::spawn(async move {
-                    // Whoever leaves early does not matter.
+                    // Ignore early disconnects.
                     let _ = serve(stream, &directory, &turns).await;
                     drop(permit);
                 });
@@ -65,7 +65,7 @@ impl Names {
         Ok(Names { address, tasks: [packets, connections] })
     }
 
-    /// Where it answers.
+    /// Returns the bound address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }

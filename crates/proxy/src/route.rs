@@ -1,21 +1,21 @@
-//! Which service a request is for.
+//! Maps a request to a service by host name or path.
 
 use std::collections::BTreeMap;
 
-/// What a host ends with whose rest names a service.
+/// Suffix of host names that select a service.
 const SUFFIX: &str = ".service.synod";
 
-/// Where a request goes.
+/// The routing result for a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Route {
     pub service: String,
-    /// How much of the path's beginning named the service: `/web` of `/web/index.html`.
+    /// Length of the path prefix that selected the service: `/web` in `/web/index.html`.
     pub prefix: usize,
 }
 
-/// Finds the service by the host (`web` or `web.service.synod`) or, if that names none, by
-/// the first part of the path. `Err`: what the request seems to name, if anything.
-/// `capitalized` has the names with capitals, by what they are without.
+/// Finds the service by host (`web` or `web.service.synod`), or else by the first path segment.
+/// `Err` holds the name that the request seems to ask for, if any. `capitalized` maps lowercase
+/// names to service names with capitals.
 pub(crate) fn route(
     host: Option<&str>,
     path: &str,
@@ -26,7 +26,7 @@ pub(crate) fn route(
     let host = host.strip_suffix('.').unwrap_or(host);
     let by_host = |name: &str| {
         let as_it_is = exists(name).then(|| name.to_owned());
-        // Hosts are the same in upper and lower case.
+        // Host names are case-insensitive.
         let service = as_it_is.or_else(|| {
             let small = name.to_ascii_lowercase();
             if exists(&small) { Some(small) } else { capitalized.get(&small).cloned() }
@@ -49,7 +49,7 @@ pub(crate) fn route(
     Err(Some(first.to_owned()).filter(|first| !first.is_empty()))
 }
 
-/// `[::1]:80`, `::1`, `a:80` and `a` without their port.
+/// Strips the port from a host such as `[::1]:80` or `a:80`.
 pub(crate) fn without_port(host: &str) -> &str {
     match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,

@@ -1,4 +1,4 @@
-//! A request at its service: to one of the instances, and perhaps to another.
+//! Picks an instance for a request and retries on others.
 
 use crate::account::Attempt;
 use crate::body::{Content, Upload};
@@ -18,10 +18,10 @@ use synod_balance::{EndpointId, Outcome, Refusal};
 use tokio::net::TcpStream;
 use tokio::time::timeout_at;
 
-/// Instances that one request is sent to, one after the other.
+/// Maximum instances tried per request.
 const ATTEMPTS_MAX: usize = 4;
 
-/// A request that looks for an instance.
+/// The instance selection and retry state of one request.
 pub(crate) struct Routing<'a> {
     directory: &'a Directory,
     service: &'a Arc<Service>,
@@ -32,18 +32,18 @@ pub(crate) struct Routing<'a> {
     attempts: &'a mut Vec<Attempt>,
 }
 
-/// How sending it to one instance ended.
+/// The outcome of one attempt.
 enum Sent {
     Answered(Response, Content),
-    /// It is still whole, with this body: nobody has seen it.
+    /// The instance never saw the request, so it can be retried with this body.
     Back(Upload, Failure),
-    /// An instance may have worked on it.
+    /// The instance may have processed the request.
     Lost(Failure),
-    /// The client has broken it off or spoilt it, which says nothing of the instance.
+    /// The client aborted or malformed the request; the instance is not to blame.
     Spoilt(String),
 }
 
-/// Whether it can be sent a second time although an instance may have worked on it.
+/// Returns whether a request is safe to retry even if an instance has processed it.
 fn is_repeatable(request: &Request) -> bool {
     request.method.is_idempotent() && !request.has_body() && !headers::is_grpc(request)
 }
@@ -58,7 +58,7 @@ impl<'a> Routing<'a> {
         Routing { directory, service, key, tried: Vec::new(), failures: 0, last: None, attempts }
     }
 
-    /// A connection for bytes that are no HTTP. Nothing was sent yet: any instance will do.
+    /// Opens a raw TCP connection. Nothing has been sent, so every failure is retryable.
     pub async fn connect(&mut self) -> Result<(TcpStream, Place), Refused> {
         loop {
             let (place, begun) = (self.place().await?, Instant::now());
@@ -80,7 +80,7 @@ impl<'a> Routing<'a> {
         }
     }
 
-    /// The beginning of an instance's answer, and its rest.
+    /// Sends the request, with retries, and returns the response head and body.
     pub async fn run(
         &mut self,
         request: &Request,
@@ -94,7 +94,7 @@ impl<'a> Routing<'a> {
             self.attempts.push(attempt);
             let waiting = place.wait();
             let sent = match headers::is_grpc(request) {
-                // Rare and large: no other request needs room for it.
+                // Boxed so that other requests do not pay for this large, rare future.
                 true => Box::pin(self.call(&place, request, body)).await,
                 false => self.send(&place, request, body, hints).await,
             };
@@ -122,7 +122,7 @@ impl<'a> Routing<'a> {
                 }
                 Sent::Back(whole, failure) => (Some(whole), failure),
                 Sent::Lost(failure) => {
-                    // The client has waited long enough for one that is late.
+                    // Do not retry after a timeout: the client has waited long enough.
                     let again = is_repeatable(request) && failure.kind != FailureKind::Late;
                     ((again && self.service.may_repeat()).then_some(Upload::Nothing), failure)
                 }
@@ -150,7 +150,7 @@ impl<'a> Routing<'a> {
         Refused::failed(&self.service.name, self.failures, failure)
     }
 
-    /// An instance that it was not sent to yet. When there is none, another may be active soon.
+    /// Picks an untried instance. If there is none, waits briefly for one to become active.
     async fn place(&mut self) -> Result<Place, Refused> {
         let wait = self.directory.settings.times.wait;
         let mut waiting = None;
@@ -160,7 +160,7 @@ impl<'a> Routing<'a> {
                 Err(refusal) => refusal,
             };
             let Some((news, until, _)) = &mut waiting else {
-                // It may have changed before the news were listened to.
+                // Pick again after subscribing, in case the table just changed.
                 let until = tokio::time::Instant::now() + wait;
                 waiting =
                     Some((self.directory.news(), until, self.service.counters.waiting.hold()));
@@ -175,7 +175,7 @@ impl<'a> Routing<'a> {
                     }
                 });
             }
-            // What failed before may be well again: the registry has news of it.
+            // The table changed, so failed instances may have recovered.
             self.tried.clear();
         }
     }
@@ -199,7 +199,7 @@ impl<'a> Routing<'a> {
                 },
             };
             connection.ask(request, body);
-            // Most have their answer by then, and need not hear the registry's news.
+            // Most responses arrive by then, which avoids subscribing to table changes.
             let soon = self.directory.settings.times.first_byte.min(PATIENCE);
             let answer = match connection.answer(soon, hints).await {
                 Some(answer) => Ok(answer),
@@ -213,8 +213,8 @@ impl<'a> Routing<'a> {
                 Ok(Err(why)) => why,
                 Err(failure) => return Sent::Lost(failure),
             };
-            // An instance may close a connection that was kept at any time, which says nothing
-            // of how it is: a new one will tell.
+            // An instance may close a pooled connection at any time. That says nothing about its
+            // health, so retry on a new one.
             let failure = || broke_off(&target.name, &why.to_string());
             body = match connection.unread() {
                 Some(whole) if was_kept => whole,
@@ -226,8 +226,8 @@ impl<'a> Routing<'a> {
         }
     }
 
-    /// The beginning of an answer that is late. While the client still sends, the instance has time. What
-    /// can be repeated does not wait longer than the instance is well.
+    /// Waits for a slow response head. Upload progress extends the timeout. A retryable request
+    /// stops waiting once the instance is unhealthy.
     async fn wait_on(
         &self,
         place: &Place,
@@ -248,7 +248,8 @@ impl<'a> Routing<'a> {
         }
     }
 
-    /// A call may wait for hours by design, and brings its own deadline.
+    /// Forwards a gRPC call without a timeout: calls may run for hours and carry their own
+    /// deadline.
     async fn call(&self, place: &Place, request: &Request, body: Upload) -> Sent {
         let uri = match http2::uri(request) {
             Ok(uri) => uri,

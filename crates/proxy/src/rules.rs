@@ -1,31 +1,31 @@
-//! Routes that people set: which service gets the requests for a host, or for a part of its paths.
+//! User-defined routes from a host and path prefix to a service.
 //!
-//! Each is a key, so that all proxies of a cluster know it, and a change loses no connection.
+//! Each route is a key, so all proxies of a cluster share it and changes drop no connections.
 
 use crate::route::Route;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// What the keys of routes begin with; host and path follow.
+/// Key prefix of routes; host and path follow.
 pub const ROUTES: &str = "synod/route/";
-/// A host that stands for all.
+/// Wildcard host.
 const ANY: &str = "*";
-/// Longest host and path, bytes.
+/// Maximum length of host and path in bytes.
 const PLACE_MAX: usize = 1_024;
 
-/// Where a route leads.
+/// A route's destination.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Goal {
-    /// The service.
+    /// Target service.
     pub service: String,
-    /// The instance sees the path without the part that the route has.
+    /// Whether to strip the route's path prefix before forwarding.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub strip: bool,
 }
 
-/// The key of a route for `HOST/PATH`; `*` stands for all hosts. A port is left out, since requests are
-/// looked up without theirs. The words say what is wrong with it.
+/// Returns the key of the route for `HOST/PATH`, or an error message. `*` matches all hosts. Any
+/// port is dropped, since lookups ignore ports.
 pub fn route_key(place: &str) -> Result<String, String> {
     let (host, path) = place.split_once('/').map_or((place, ""), |(host, path)| (host, path));
     if place.contains("://") {
@@ -46,7 +46,7 @@ pub fn route_key(place: &str) -> Result<String, String> {
     Ok(format!("{ROUTES}{}{slash}{path}", host.to_ascii_lowercase()))
 }
 
-/// An address of IPv6 has more colons, and brackets where a port follows.
+/// Strips a port. An IPv6 address has one only after brackets.
 fn without_port(host: &str) -> &str {
     match host.rsplit_once(':') {
         Some((name, port))
@@ -63,7 +63,7 @@ fn without_port(host: &str) -> &str {
 pub(crate) struct Rules(BTreeMap<String, Goal>);
 
 impl Rules {
-    /// Of keys and values; with those that cannot be read.
+    /// Parses routes from key-value pairs, and also returns the invalid keys.
     pub fn read<'a>(pairs: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> (Rules, Vec<String>) {
         let (mut rules, mut bad) = (BTreeMap::new(), Vec::new());
         for (key, value) in pairs {
@@ -76,8 +76,8 @@ impl Rules {
         (Rules(rules), bad)
     }
 
-    /// The route for a request, and for which host and path it is: that of its own host before that
-    /// for all, and of these the one with the longest path.
+    /// Returns the matching route and its pattern. An exact host beats the wildcard; then the
+    /// longest path wins.
     pub fn find(&self, host: &str, path: &str) -> Option<(String, Route)> {
         if self.0.is_empty() {
             return None;
@@ -94,7 +94,7 @@ impl Rules {
                 let prefix = if goal.strip { end } else { 0 };
                 return Some((place, Route { service: goal.service.clone(), prefix }));
             }
-            // One part less.
+            // Drop the last path segment.
             end = path[..end].rfind('/')?;
         }
     }

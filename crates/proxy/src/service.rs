@@ -1,4 +1,4 @@
-//! One service: its balancer, and the way to each of its instances.
+//! A service's balancer and the connection pools of its instances.
 
 use crate::metrics::{BOUNDS_US, ServiceCounters};
 use crate::refusal::{Failure, FailureKind};
@@ -16,13 +16,14 @@ use synod_coord::{Instance, ServiceMode};
 use synod_metrics::Histogram;
 use tokio::sync::watch;
 
-/// Decisions that are kept for people who look.
+/// Balancer events kept for the status page.
 const EVENTS_KEPT: usize = 20;
-/// An answer that takes longer is late: clients that give up earlier say nothing about an instance.
+/// Threshold for a slow response. A client that gives up sooner does not count against the
+/// instance.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
-/// Greater weights than this count as much.
+/// Cap on instance weights.
 const WEIGHT_MAX: u32 = 1_000;
-/// Of what somebody else has written, so much is shown, characters.
+/// Maximum characters shown of externally supplied text.
 const WORDS_MAX: usize = 200;
 
 pub(crate) struct Service {
@@ -30,16 +31,16 @@ pub(crate) struct Service {
     clock: Clock,
     state: Mutex<State>,
     pub counters: ServiceCounters,
-    /// How long requests took until an answer began.
+    /// Latency to the start of the response.
     pub seconds: Histogram,
 }
 
 struct State {
     balancer: Balancer,
     targets: BTreeMap<EndpointId, Arc<Target>>,
-    /// Each with its instance's name, and its version if that is a number.
+    /// Instance name, numeric version (if any) and target.
     named: Vec<(String, Option<u64>, Arc<Target>)>,
-    /// As the registry has them.
+    /// Instances as listed in the registry.
     instances: Vec<Instance>,
     events: VecDeque<(Instant, Event)>,
     /// See [`Traffic::took`].
@@ -62,11 +63,11 @@ impl Service {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // A balancer is whole between its calls, and none of them panics by its input.
+        // Ignore poisoning: a balancer is consistent between calls, and no input makes it panic.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the state, then tells what was decided.
+    /// Applies `change`, then records and logs the balancer's events.
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.lock();
         let done = change(&mut state);
@@ -91,10 +92,10 @@ impl Service {
         done
     }
 
-    /// What the registry has now.
+    /// Replaces the instances with the registry's current list.
     pub fn set(&self, instances: Vec<Instance>) {
         let exclusive = instances.iter().any(|i| i.record.mode == ServiceMode::ActivePassive);
-        // Of two that seem to hold the office, the later one does.
+        // If two instances appear active, the higher token wins.
         let token = instances.iter().map(|i| i.record.token).max().unwrap_or(0);
         let member = |i: &Instance| Member {
             name: i.instance.clone(),
@@ -123,19 +124,19 @@ impl Service {
         });
     }
 
-    /// A request comes.
+    /// Admits a request.
     pub fn enter(self: &Arc<Service>) -> Result<Visit, Refusal> {
         self.counters.requests.inc();
         self.lock().balancer.enter(self.clock.now())?;
         Ok(Visit(self.clone()))
     }
 
-    /// The instance for a request.
+    /// Picks an instance for a request.
     pub fn pick(self: &Arc<Service>, key: u64, tried: &[EndpointId]) -> Result<Place, Refusal> {
         let now = self.clock.now();
         let (id, target) = self.change(|state| {
             let id = state.balancer.pick(now, Request { key, tried })?;
-            // Each endpoint has a target: both are set at once.
+            // Every endpoint has a target, because both are set together.
             let target = state.targets.get(&id).cloned().ok_or(Refusal::AllTried)?;
             Ok((id, target))
         })?;
@@ -143,12 +144,12 @@ impl Service {
         Ok(Place { service: self.clone(), id, target })
     }
 
-    /// Whether a request may be sent again that an instance may have worked on.
+    /// Asks the balancer whether a possibly processed request may be retried.
     pub fn may_repeat(&self) -> bool {
         self.lock().balancer.retry(self.clock.now())
     }
 
-    /// All of them, and whether clients should be sent there.
+    /// Returns all instances, each with whether it should receive traffic.
     pub fn instances(&self) -> Vec<(Instance, bool)> {
         let state = self.lock();
         let token = state.instances.iter().map(|i| i.record.token).max().unwrap_or(0);
@@ -156,13 +157,13 @@ impl Service {
         state.instances.iter().map(|i| (i.clone(), offered(i))).collect()
     }
 
-    /// Closes connections that nobody has used for long.
+    /// Closes long-idle connections.
     pub fn sweep(&self) {
         let targets: Vec<_> = self.lock().targets.values().cloned().collect();
         targets.iter().for_each(|target| target.sweep());
     }
 
-    /// What has happened since the last call.
+    /// Returns the traffic since the last call.
     pub fn traffic(&self) -> Traffic {
         let mut state = self.lock();
         let took = std::mem::take(&mut state.took);
@@ -181,7 +182,7 @@ impl Service {
         Traffic { open: state.balancer.open(), took, versions, instances }
     }
 
-    /// What is shown of it.
+    /// Returns a snapshot for the status page and metrics.
     pub fn view(&self) -> View {
         let now = self.clock.now();
         let state = self.lock();
@@ -199,7 +200,7 @@ impl Service {
         }
     }
 
-    /// Why each instance gets no requests.
+    /// Returns the reason why each instance is unavailable.
     pub fn why_none(&self) -> Vec<String> {
         let state = self.lock();
         let why = |i: &Instance| match why_out(i) {
@@ -210,7 +211,7 @@ impl Service {
     }
 }
 
-/// A service, for people and metrics.
+/// A snapshot of a service for the status page and metrics.
 pub(crate) struct View {
     pub open: u32,
     pub panics: bool,
@@ -221,7 +222,7 @@ pub(crate) struct View {
 pub(crate) struct Seen {
     pub endpoint: Endpoint,
     pub target: Arc<Target>,
-    /// Why the registry would have it get no requests, if so.
+    /// Reason why the registry excludes the instance, if it does.
     pub why: String,
 }
 
@@ -254,7 +255,7 @@ fn why_out(i: &Instance) -> String {
     }
 }
 
-/// A request that is open at a service.
+/// Guard for a request in flight at a service.
 pub(crate) struct Visit(Arc<Service>);
 
 impl Drop for Visit {
@@ -263,7 +264,7 @@ impl Drop for Visit {
     }
 }
 
-/// A request that is open at an instance.
+/// Guard for a request in flight at an instance.
 pub(crate) struct Place {
     service: Arc<Service>,
     pub id: EndpointId,
@@ -275,7 +276,7 @@ impl Place {
         &self.target
     }
 
-    /// A request is sent there now.
+    /// Starts timing the wait for a response.
     pub fn wait(&self) -> Waiting<'_> {
         Waiting {
             place: self,
@@ -285,7 +286,7 @@ impl Place {
         }
     }
 
-    /// The instance answered after so long, or failed to.
+    /// Reports an attempt's outcome and latency to the balancer.
     pub fn judge(&self, outcome: Outcome) {
         if matches!(outcome, Outcome::Answered(_)) {
             self.target.answers();
@@ -299,17 +300,17 @@ impl Place {
         });
     }
 
-    /// Returns when the instance is no longer the active one of a service that has only one.
+    /// Waits until the instance is no longer the active one of an active/passive service.
     pub async fn loses_office(&self, mut news: watch::Receiver<u64>) {
         while !self.service.lock().balancer.has_lost_office(self.id) {
             if news.changed().await.is_err() {
-                // There will be no other table.
+                // The table will never change again.
                 std::future::pending().await
             }
         }
     }
 
-    /// Returns when the registry would have it get no requests: its checks fail, say.
+    /// Waits until the registry excludes the instance, for example because its checks fail.
     pub async fn goes_out(&self, mut news: watch::Receiver<u64>) {
         while !self.service.lock().balancer.is_out(self.id) {
             if news.changed().await.is_err() {
@@ -326,14 +327,14 @@ impl Place {
         self.judge(Outcome::Failed(micros(begun)));
     }
 
-    /// Its answer ended before it was whole.
+    /// Records a truncated response.
     pub fn broke_off(&self) {
         self.target.counters.response_errors.inc();
         self.judge(Outcome::Failed(0));
     }
 }
 
-/// A request that waits for an instance's answer. Its client may give up before there is one.
+/// Guard for a request awaiting a response, which detects clients that give up first.
 pub(crate) struct Waiting<'a> {
     place: &'a Place,
     since: Tick,
@@ -342,7 +343,7 @@ pub(crate) struct Waiting<'a> {
 }
 
 impl Waiting<'_> {
-    /// There is one, or there will be none.
+    /// Disarms the guard because the attempt succeeded or failed.
     pub fn end(mut self) {
         self.ended = true;
     }
@@ -351,7 +352,8 @@ impl Waiting<'_> {
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         let long = self.begun.elapsed() >= PATIENCE;
-        // Clients go for many reasons. One that answers others meanwhile is not to blame.
+        // Clients disconnect for many reasons. Do not blame an instance that answered others
+        // meanwhile.
         if !self.ended && long && !self.place.target.has_answered_since(self.since) {
             self.place.target.counters.response_errors.inc();
             self.place.judge(Outcome::Failed(micros(self.begun)));

@@ -1,4 +1,4 @@
-//! What can be set.
+//! Proxy settings.
 
 use http::HeaderName;
 use std::str::FromStr;
@@ -11,29 +11,28 @@ use synod_net::Tls;
 /// Settings of a proxy.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The one service that all requests are for; otherwise host and path name it.
+    /// Sends all requests to this service instead of routing by host and path.
     pub service: Option<String>,
-    /// Connections are carried to that service as they are, whatever is spoken on them.
+    /// Forwards raw TCP connections to `service`.
     pub tcp: bool,
-    /// How each service is balanced.
+    /// Load-balancing options for every service.
     pub balance: Options,
-    /// What the policy `hash` goes by.
+    /// Key source for the `hash` policy.
     pub hash_by: HashBy,
-    /// How long is waited for what.
+    /// Timeouts.
     pub times: Times,
-    /// With what certificate clients are served; `None`: in the plain.
+    /// TLS configuration for clients; `None` for plaintext.
     pub tls: Option<Arc<Tls>>,
-    /// Each connection begins with the PROXY protocol, by which another load balancer says who its
-    /// client is.
+    /// Requires a PROXY protocol header from another load balancer on each connection.
     pub behind_another: bool,
-    /// What the names of services end with, for DNS: `web.service.DOMAIN`.
+    /// DNS domain, as in `web.service.DOMAIN`.
     pub domain: String,
-    /// What Consul's clients may call this cluster. It calls itself by the first.
+    /// Datacenter names accepted from Consul clients. The first is the one reported.
     pub datacenters: Vec<String>,
 }
 
 impl Settings {
-    /// Whether that is a name of this cluster.
+    /// Returns whether `datacenter` names this cluster.
     pub(crate) fn is_here(&self, datacenter: &str) -> bool {
         self.datacenters.iter().any(|own| own.eq_ignore_ascii_case(datacenter))
     }
@@ -54,13 +53,13 @@ impl Default for Settings {
             tls: None,
             behind_another: false,
             domain: "synod".into(),
-            // The second is in the settings of all who never gave Consul another.
+            // `dc1` is Consul's default.
             datacenters: vec!["synod".into(), "dc1".into()],
         }
     }
 }
 
-/// What requests have in common that go to the same instance by the policy `hash`.
+/// The request attribute that the `hash` policy uses for affinity.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum HashBy {
     /// The client's address.
@@ -88,23 +87,22 @@ impl FromStr for HashBy {
     }
 }
 
-/// How long is waited for what. There is no limit for a whole request: a long download or a
-/// long poll is no error.
+/// Timeouts. None covers a whole request, because long downloads and long polls are legitimate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Times {
     /// For an instance to accept a connection.
     pub connect: Duration,
     /// For the rest of a request's head, from its first byte.
     pub head: Duration,
-    /// For an instance to begin its answer, while nothing of the request comes any more.
+    /// For an instance to start its response, from the last upload progress.
     pub first_byte: Duration,
     /// For the next byte in either direction, and for a client's next request.
     pub idle: Duration,
-    /// For the next byte in either direction of a connection that is no HTTP any more.
+    /// For the next byte in either direction of a tunnel.
     pub tunnel: Duration,
-    /// For an instance that gets requests, when there is none.
+    /// For an instance to become available when there is none.
     pub wait: Duration,
-    /// For open requests, when the proxy shall end.
+    /// For in-flight requests during shutdown.
     pub drain: Duration,
 }
 
@@ -122,7 +120,7 @@ impl Default for Times {
     }
 }
 
-/// The proxy's own time.
+/// The proxy's monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock(Instant);
 
@@ -131,7 +129,7 @@ impl Clock {
         Clock(Instant::now())
     }
 
-    /// Never 0, so that 0 can mean *not yet*.
+    /// Returns the time in milliseconds. Never 0, so that 0 can mean *not yet*.
     pub fn now(&self) -> Tick {
         Tick(whole_ms(self.0.elapsed()) + 1)
     }

@@ -1,4 +1,4 @@
-//! Connections to one instance.
+//! The connection pool for one instance.
 
 use crate::body::Upload;
 use crate::metrics::ServerCounters;
@@ -17,39 +17,40 @@ use std::time::Duration;
 use synod_base::Tick;
 use tokio::net::TcpStream;
 
-/// Connections to an instance that wait for a request.
+/// Maximum idle connections per instance.
 const IDLE_MAX: usize = 512;
-/// How long they do, ms: less than most servers keep theirs.
+/// Idle timeout in ms, shorter than that of most servers.
 const IDLE_MS: u64 = 30_000;
-/// What cannot be repeated takes a connection only if it was in use so shortly before, ms: the
-/// instance may close one that is idle for longer at the very moment.
+/// Maximum idle time in ms of a connection reused for a non-retryable request. The instance might
+/// close an older one just as it is reused.
 const FRESH_MS: u64 = 250;
-/// And only in the first part of the time after which the instance closes one: both may be busy.
+/// That idle time is also limited to the instance's observed idle timeout divided by this, since
+/// either side may be busy.
 const FRESH_PART: u64 = 10;
-/// One that it has closed sooner was not idle for too long: it has closed it behind an answer, ms.
+/// A close within this many ms is a close after a response, not an idle timeout.
 const IDLE_MIN_MS: u64 = 8;
 
-/// Calls at once on one connection of HTTP/2; more take another.
+/// Maximum concurrent calls per HTTP/2 connection.
 const CALLS_MAX: usize = 100;
-/// What an instance may send of one call before the client has taken it, bytes; and of all.
+/// Flow-control windows in bytes, per call and per connection.
 const CALL_WINDOW: u32 = 128 << 10;
 const WINDOW: u32 = CALLS_MAX as u32 * CALL_WINDOW;
-/// A connection with calls is asked for a sign of life, and given up without one.
+/// Keep-alive ping interval and timeout for connections with calls.
 const PING_EVERY: Duration = Duration::from_secs(10);
 const PONG_WITHIN: Duration = Duration::from_secs(5);
 
-/// A call's part of a connection of HTTP/2. Each has the token, so they can be counted.
+/// A call's handle to an HTTP/2 connection. The `Arc` counts open calls.
 pub(crate) struct Call(
     http2::SendRequest<Upload>,
     #[expect(dead_code, reason = "it is counted")] Arc<()>,
 );
 
-/// A connection of HTTP/2 that calls share.
+/// An HTTP/2 connection shared by calls.
 struct Shared {
     sender: http2::SendRequest<Upload>,
-    /// Each call has it.
+    /// Cloned into each call, to count them.
     token: Arc<()>,
-    /// Calls that the instance allows at once.
+    /// The instance's limit on concurrent calls.
     allowed: Arc<AtomicUsize>,
 }
 
@@ -71,25 +72,25 @@ impl Call {
     }
 }
 
-/// Where an instance is.
+/// An instance's address and connection pools.
 pub(crate) struct Target {
-    /// `instance (address)`, for people.
+    /// Display name: `instance (address)`.
     pub name: String,
     address: String,
     clock: Clock,
     idle: Mutex<Vec<(Box<Plain>, Tick)>>,
-    /// Whoever makes one lets the others wait, so that they share it.
+    /// Locked while connecting, so that concurrent callers share the new connection.
     calls: tokio::sync::Mutex<Vec<Shared>>,
-    /// When it answered last.
+    /// Time of the last response.
     answered: AtomicU64,
-    /// After how long it was seen to close an idle connection at the earliest, ms.
+    /// Shortest observed idle time, in ms, after which the instance closed a connection.
     closes_after: AtomicU64,
-    /// It gets nothing new.
+    /// Whether the instance is draining.
     rests: AtomicBool,
     pub counters: ServerCounters,
 }
 
-/// `HOST:PORT` of what an instance says of its address.
+/// Extracts `HOST:PORT` from an instance's registered address.
 pub(crate) fn host_port(address: &str) -> Result<&str, String> {
     let plain = address.strip_prefix("http://").unwrap_or(address);
     let plain = plain.strip_suffix('/').unwrap_or(plain);
@@ -116,22 +117,22 @@ impl Target {
         }
     }
 
-    /// An answer of it has begun.
+    /// Records the start of a response.
     pub fn answers(&self) {
         self.answered.store(self.clock.now().0, Relaxed);
     }
 
-    /// Whether one has since then.
+    /// Returns whether a response has started since `then`.
     pub fn has_answered_since(&self, then: Tick) -> bool {
         self.answered.load(Relaxed) > then.0
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Vec<(Box<Plain>, Tick)>> {
-        // Nothing is left half done if a thread panics: the list is always whole.
+        // Ignore poisoning: the list is always consistent.
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The connection that was in use last, if it can be used again.
+    /// Takes the most recently used idle connection that is safe to reuse.
     pub fn idle(&self, repeatable: bool) -> Option<Box<Plain>> {
         let fresh = FRESH_MS.min(self.closes_after.load(Relaxed) / FRESH_PART);
         let within = if repeatable { IDLE_MS } else { fresh };
@@ -147,7 +148,7 @@ impl Target {
         None
     }
 
-    /// The instance has closed a connection that was idle for so long, ms.
+    /// Records that the instance closed a connection after `idle` ms.
     fn was_closed(&self, idle: u64) {
         if idle >= IDLE_MIN_MS {
             self.closes_after.fetch_min(idle, Relaxed);
@@ -159,7 +160,7 @@ impl Target {
         Failure { kind: FailureKind::NotConnected, why }
     }
 
-    /// A bare connection.
+    /// Opens a TCP connection.
     pub async fn open(&self, within: Duration) -> Result<TcpStream, Failure> {
         self.counters.connections.inc();
         let connecting = tokio::time::timeout(within, TcpStream::connect(&self.address)).await;
@@ -174,7 +175,7 @@ impl Target {
         Ok(stream)
     }
 
-    /// A connection for one more call of gRPC, shared with others.
+    /// Reserves a slot for a gRPC call on a shared connection.
     pub async fn share(&self, within: Duration) -> Result<Call, Failure> {
         let Ok(mut calls) = tokio::time::timeout(within, self.calls.lock()).await else {
             return Err(self.unreachable("others try, too, and have not managed it yet"));
@@ -205,7 +206,7 @@ impl Target {
         Ok(connection)
     }
 
-    /// Keeps a connection whose answer has come to its end for the next request.
+    /// Returns a connection to the pool after a complete response.
     pub fn keep(&self, connection: Box<Plain>) {
         let mut idle = self.lock();
         if idle.len() < IDLE_MAX && !self.rests.load(Relaxed) {
@@ -213,7 +214,8 @@ impl Target {
         }
     }
 
-    /// Says whether it gets nothing new. Then no connection is kept: it may wait for their end.
+    /// Sets whether the instance is draining. If so, no connections are pooled, because it may be
+    /// waiting for them to close.
     pub fn rest(&self, rests: bool) {
         if self.rests.swap(rests, Relaxed) != rests && rests {
             self.lock().clear();
@@ -221,10 +223,11 @@ impl Target {
         }
     }
 
-    /// Closes connections that nobody has used for long.
+    /// Closes long-idle connections.
     pub fn sweep(&self) {
         let now = self.clock.now();
-        // It may have closed one for another reason. If not, that is soon seen again.
+        // Relax the estimate, since a close may have had another cause. A real timeout is soon
+        // observed again.
         self.closes_after.store(IDLE_MS.min(2 * self.closes_after.load(Relaxed)), Relaxed);
         self.lock().retain_mut(|(connection, since)| {
             let usable = connection.is_usable();
@@ -234,7 +237,7 @@ impl Target {
             usable && now.since(*since) <= IDLE_MS
         });
         if let Ok(mut calls) = self.calls.try_lock() {
-            // What has no calls now was made for a peak, but for one.
+            // Close idle HTTP/2 connections left over from a peak, keeping one spare.
             let mut spare = usize::from(self.rests.load(Relaxed));
             calls.retain(|shared| {
                 spare += usize::from(shared.open() == 0);

@@ -1,24 +1,24 @@
-//! What a service has had to do lately: its size and its updates go by that.
+//! Recent traffic statistics of a service, used for autoscaling and rollouts.
 
 use std::collections::BTreeMap;
 
-/// Times are kept with so many binary digits, which is exact to 6 %.
+/// Significant bits kept of a latency, for a precision of 6%.
 const DIGITS: u32 = 5;
 
-/// What has happened at one service since it was last asked.
+/// A service's traffic since the last poll.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Traffic {
-    /// Requests that are open now.
+    /// Requests currently in flight.
     pub open: u32,
-    /// How many answers of instances took about so many microseconds to begin.
+    /// Response counts by rounded latency in microseconds.
     pub took: BTreeMap<u64, u64>,
-    /// If instances of several numbered versions serve: the requests to each, and those that failed.
+    /// Requests and failures per version, if several numbered versions are serving.
     pub versions: BTreeMap<u64, (u64, u64)>,
-    /// Instances that had requests: how many, and how many they answered with a status from 500 to 599.
+    /// Requests and 5xx responses per instance that had traffic.
     pub instances: BTreeMap<String, (u64, u64)>,
 }
 
-/// Rounds a time down, so that there are few different ones.
+/// Rounds a latency down to limit the number of buckets.
 pub(crate) fn about(us: u64) -> u64 {
     let cut = (u64::BITS - us.leading_zeros()).saturating_sub(DIGITS);
     us >> cut << cut

@@ -1,4 +1,4 @@
-//! Connections that go on as something else than HTTP: bytes go both ways as they come.
+//! Bidirectional byte tunnels for TCP proxying and protocol upgrades.
 
 use crate::client_side::{ClientSide, Watched};
 use crate::directory::Directory;
@@ -18,16 +18,16 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-/// What is read at once, and the most that is held of each direction, bytes.
+/// Read size, and the maximum bytes buffered per direction.
 const PIECE: usize = 64 << 10;
 
 thread_local! {
-    /// All tunnels of a thread read into this: one that is silent needs no room.
+    /// Read buffer shared by a thread's tunnels, so that idle tunnels need none.
     static ROOM: RefCell<Vec<u8>> = RefCell::new(vec![0; PIECE]);
 }
 
-/// Carries a client's connection to an instance as it is. Without one, all that can be said is
-/// to close it.
+/// Tunnels a client connection to an instance. If none is available, the only possible signal is to
+/// close it.
 pub(crate) async fn carry(stream: Watched, directory: &Directory) {
     let client = stream.client.clone();
     if let Err(refused) = carried(stream, &client, directory).await {
@@ -52,7 +52,7 @@ async fn carried(
     Ok(())
 }
 
-/// An instance has agreed to go on with another protocol.
+/// An instance's connection after it accepted a protocol upgrade.
 pub(crate) struct Switched {
     pub instance: Box<Plain>,
     pub idle: Duration,
@@ -60,7 +60,8 @@ pub(crate) struct Switched {
 }
 
 impl Switched {
-    /// With a client that knows it, and may have said more already.
+    /// Runs the tunnel after the 101 response was sent. `said` holds any data that the client sent
+    /// early.
     pub async fn tunnel(self, client: Watched, said: Inbox) {
         let (told, instance) = self.instance.into_bytes();
         let ways =
@@ -70,16 +71,16 @@ impl Switched {
     }
 }
 
-/// What stays open while a tunnel lasts.
+/// Guards held for the lifetime of a tunnel.
 pub(crate) struct Open {
     pub place: Place,
     pub _visit: Visit,
-    /// Of later tables.
+    /// Notifies of table changes.
     pub news: watch::Receiver<u64>,
 }
 
-/// Until both sides have said all, one is gone, nothing has moved for too long, or the instance
-/// has lost the office. A side that says no more still hears the other.
+/// Copies data until both sides finish, one fails, the idle timeout expires, or the instance is no
+/// longer the active one. Supports half-close.
 async fn tunnel(
     mut client: Watched,
     mut instance: TcpStream,
@@ -98,7 +99,7 @@ async fn tunnel(
         }
     });
     tokio::select! {
-        // A connection that breaks is a usual end: the other one is closed with it.
+        // A broken connection is routine, and closes the other side too.
         _ = copied => {}
         () = side.stands_still(idle) => {
             let instance = &open.place.target().name;
@@ -114,15 +115,15 @@ async fn tunnel(
 /// One direction of a tunnel.
 #[derive(Default)]
 struct Way {
-    /// What was read and not written yet.
+    /// Data read but not yet written.
     held: Vec<u8>,
-    /// All was said; and that was told.
+    /// Whether EOF was read, and whether it was propagated.
     ended: bool,
     told: bool,
 }
 
 impl Way {
-    /// Moves what there is; ready when all has been.
+    /// Copies the available data; ready once EOF is propagated.
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -159,7 +160,7 @@ impl Way {
                 Poll::Ready(io::Result::Ok(()))
             });
             if moved?.is_pending() {
-                // What is written may still be on its way through the encryption.
+                // TLS may still buffer written data.
                 ready!(Pin::new(&mut *to).poll_flush(cx))?;
                 return Poll::Pending;
             }

@@ -1,4 +1,4 @@
-//! Messages read and written again, for those who try any bytes.
+//! Parses and re-serializes messages, for fuzzing.
 
 use super::{Inbox, Outbox, Unreadable};
 use crate::fields::{Name, Names};
@@ -7,14 +7,14 @@ use std::task::{Context, Waker};
 
 const FRAMING: Names = Names::of(&[Name::ContentLength, Name::TransferEncoding]);
 
-/// The whole requests or responses at the beginning of these bytes, as the proxy would write them, when the
-/// bytes come in pieces of this size and the connection ends behind them. Each body is one piece.
+/// Re-serializes the complete requests or responses at the start of `bytes`, fed in pieces of size
+/// `piece` and followed by EOF. Each body is written as one frame.
 pub fn read_and_write(bytes: &[u8], piece: usize, are_responses: bool) -> Vec<u8> {
     let mut source = Source { inbox: Inbox::default(), pieces: bytes.chunks(piece.max(1)) };
     let mut written = Vec::new();
     while let Ok(mut message) = source.message(are_responses) {
         let cx = &mut Context::from_waker(Waker::noop());
-        // A vector takes all at once.
+        // Writing to a `Vec` never blocks.
         let _ = message.poll_flush(&mut written, cx, &mut 0);
     }
     written
@@ -26,7 +26,7 @@ struct Source<'a> {
 }
 
 impl Source<'_> {
-    /// Whether there was more.
+    /// Feeds the next piece; returns `false` at EOF.
     fn fill(&mut self) -> bool {
         self.pieces.next().inspect(|piece| self.inbox.extend(piece)).is_some()
     }
@@ -52,7 +52,7 @@ impl Source<'_> {
         Ok(out)
     }
 
-    /// Whether all of it has come.
+    /// Copies the head; returns `false` if it is incomplete.
     fn head(&mut self, is_response: bool, out: &mut Outbox) -> Result<bool, Unreadable> {
         if is_response {
             let Some((mut response, _)) = self.inbox.response(false)? else { return Ok(false) };

@@ -1,9 +1,9 @@
-//! What comes on a connection: heads, and the bodies behind them.
+//! The HTTP/1.1 reader for message heads and bodies.
 //!
 //! **Invariants**
-//! - A head is read only when the body before it has ended.
-//! - What two programs could read in two ways is not read at all, and nothing behind it is.
-//! - How the bytes were cut into pieces changes nothing but the pieces of a body.
+//! - A head is read only after the previous body has ended.
+//! - An ambiguous message is rejected, and nothing after it is read.
+//! - Read boundaries affect only how a body is split into frames.
 
 use crate::fields::{Fields, Name};
 use crate::message::{Request, Response};
@@ -17,16 +17,16 @@ use std::task::{Context, Poll, ready};
 use std::{fmt, io};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Longest head, and longest trailers, bytes.
+/// Maximum size of a head or of trailers, in bytes.
 pub(crate) const HEAD_MAX: usize = 64 << 10;
 const FIELDS_MAX: usize = 128;
-/// Longest line with the size of a chunk.
+/// Maximum length of a chunk-size line.
 const LINE_MAX: usize = 4 << 10;
-/// Room for what is read at once: of a head, and of a body.
+/// Read buffer sizes for heads and bodies.
 const HEAD_PIECE: usize = 8 << 10;
 const BODY_PIECE: usize = 64 << 10;
 
-/// Why a message is not read.
+/// A parse error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Unreadable {
     Syntax(httparse::Error),
@@ -67,33 +67,34 @@ impl From<Unreadable> for io::Error {
     }
 }
 
-/// What is still to come of a body.
+/// The state of the body decoder.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Left {
     #[default]
     Nothing,
     Length(u64),
-    /// The line with a chunk's size; so much of it; the end of its line; what follows the last.
+    /// Chunked encoding: the size line, the remaining chunk data, the CRLF after it, and the
+    /// trailers.
     Size,
     Chunk(u64),
     ChunkEnd,
     Trailers,
-    /// All until the connection ends.
+    /// The body ends when the connection closes.
     UntilClosed,
-    /// Nobody knows where it ends.
+    /// The message boundary is lost.
     Broken,
 }
 
-/// See the file's header.
+/// A connection's read buffer and parser.
 #[derive(Default)]
 pub(crate) struct Inbox {
     came: BytesMut,
-    /// So many bytes were looked at, and were no whole head.
+    /// Bytes already scanned without finding a complete head.
     looked: usize,
     left: Left,
 }
 
-/// What the fields say of a body (RFC 9112, section 6.3).
+/// Determines the body's framing from the headers (RFC 9112, section 6.3).
 fn framing(fields: &Fields) -> Result<Option<Left>, Unreadable> {
     let mut codings = fields.values(Name::TransferEncoding);
     if let Some(coding) = codings.next() {
@@ -114,7 +115,7 @@ fn length(left: u64) -> Left {
     if left == 0 { Left::Nothing } else { Left::Length(left) }
 }
 
-/// Digits alone: no sign, no space.
+/// Parses digits only, without sign or whitespace.
 fn number(digits: &[u8], radix: u32) -> Option<u64> {
     let add = |all: u64, digit: &u8| {
         all.checked_mul(radix.into())?.checked_add(char::from(*digit).to_digit(radix)?.into())
@@ -122,7 +123,7 @@ fn number(digits: &[u8], radix: u32) -> Option<u64> {
     digits.iter().try_fold(0, add).filter(|_| !digits.is_empty())
 }
 
-/// The size that the line before a chunk tells; extensions are passed over.
+/// Parses a chunk-size line, ignoring extensions.
 fn chunk_size(line: &[u8]) -> Option<u64> {
     let line = line.strip_suffix(b"\r")?;
     if line.iter().any(|b| b.is_ascii_control() && *b != b'\t') {
@@ -135,16 +136,16 @@ fn version(minor: Option<u8>) -> Version {
     if minor == Some(0) { Version::HTTP_10 } else { Version::HTTP_11 }
 }
 
-/// Whether the sender of these fields means to go on with the connection.
+/// Returns whether the connection is kept alive after this message.
 fn stays(fields: &Fields, version: Version) -> bool {
-    // It may have been read in another way on its way here (RFC 9112, section 6.1).
+    // An intermediary may have framed the message differently (RFC 9112, section 6.1).
     let is_doubtful = fields.has(Name::TransferEncoding)
         && (fields.has(Name::ContentLength) || version == Version::HTTP_10);
     let wants = version > Version::HTTP_10 || fields.has_word(Name::Connection, "keep-alive");
     wants && !is_doubtful && !fields.has_word(Name::Connection, "close")
 }
 
-/// Path and query of a request's first line, and the host if it names one.
+/// Splits a request target into path with query, and optional authority.
 fn target(method: &Method, written: &str) -> Result<(String, Option<String>), Unreadable> {
     if written.starts_with('/') || (written == "*" && method == Method::OPTIONS) {
         let without_fragment = written.split_once('#').map_or(written, |(before, _)| before);
@@ -159,12 +160,12 @@ fn target(method: &Method, written: &str) -> Result<(String, Option<String>), Un
 }
 
 impl Inbox {
-    /// Bytes that came and were not read yet.
+    /// Returns the buffered bytes that are not yet parsed.
     pub fn unread(&self) -> &[u8] {
         &self.came
     }
 
-    /// Whether the body has ended, so that a head comes next.
+    /// Returns whether the body has ended, so that a head comes next.
     pub fn is_at_end(&self) -> bool {
         self.left == Left::Nothing
     }
@@ -173,7 +174,7 @@ impl Inbox {
         self.left == Left::Broken
     }
 
-    /// Bytes that are left of the body, if that is known.
+    /// Returns the remaining body length, if known.
     pub fn length(&self) -> Option<u64> {
         match self.left {
             Left::Nothing => Some(0),
@@ -186,7 +187,7 @@ impl Inbox {
         self.came.extend_from_slice(bytes);
     }
 
-    /// Reads more; 0 bytes are the connection's end.
+    /// Reads into the buffer; 0 means EOF.
     pub fn poll_fill(
         &mut self,
         stream: &mut (impl AsyncRead + Unpin),
@@ -197,15 +198,15 @@ impl Inbox {
             Left::Length(left) if left < HEAD_PIECE as u64 => HEAD_PIECE,
             _ => BODY_PIECE,
         };
-        // An empty buffer begins at its front again, which is still in the processor's cache.
+        // Reserving rewinds an empty buffer to its start, which is still in the CPU cache.
         if self.came.is_empty() || self.came.capacity() - self.came.len() < room / 4 {
             self.came.reserve(room);
         }
         pin!(stream.read_buf(&mut self.came)).poll(cx)
     }
 
-    /// Lines up to an empty one, which `parse` reads and tells the length of. They are parsed again only
-    /// when one may be the empty one, so a head that comes byte by byte costs no more than its length.
+    /// Parses a header block with `parse`, which also returns its length. Parses again only if a
+    /// blank line may have arrived, so a head sent byte by byte takes linear time.
     fn lines<T>(
         &mut self,
         parse: impl FnOnce(&[u8]) -> Result<Option<(usize, T)>, Unreadable>,
@@ -232,9 +233,9 @@ impl Inbox {
         }
     }
 
-    /// The next request once all of its head has come, and whether another may follow it.
+    /// Returns the next complete request head and its keep-alive flag.
     pub fn request(&mut self) -> Result<Option<(Request, bool)>, Unreadable> {
-        // Some clients end a body with an empty line.
+        // Some clients send a blank line after a body.
         let empty = self.came.iter().take_while(|b| matches!(b, b'\r' | b'\n')).count();
         self.came.advance(empty);
         let found = self.lines(|came| {
@@ -259,7 +260,7 @@ impl Inbox {
         }))
     }
 
-    /// The next response once all of its head has come, and whether another may follow it.
+    /// Returns the next complete response head and its keep-alive flag.
     pub fn response(&mut self, to_head: bool) -> Result<Option<(Response, bool)>, Unreadable> {
         let found = self.lines(|came| {
             let mut room = [const { MaybeUninit::uninit() }; FIELDS_MAX];
@@ -287,13 +288,13 @@ impl Inbox {
         }))
     }
 
-    /// A piece of what came, of at most so many bytes, and how many are left then.
+    /// Takes up to `most` buffered bytes, and returns how many of `most` remain.
     fn piece(&mut self, most: u64) -> (Frame<Bytes>, u64) {
         let count = most.min(self.came.len() as u64);
         (Frame::data(self.came.split_to(count as usize).freeze()), most - count)
     }
 
-    /// The next piece of the body; `None`: it has ended, or more has to come.
+    /// Returns the next body frame, or `None` if the body has ended or more input is needed.
     pub fn frame(&mut self) -> Result<Option<Frame<Bytes>>, Unreadable> {
         self.next().inspect_err(|_| self.left = Left::Broken)
     }
@@ -352,14 +353,14 @@ impl Inbox {
         Ok(trailers.map(|trailers| Frame::trailers(trailers.to_map())))
     }
 
-    /// The connection has ended: so has the body, or it never will.
+    /// Handles EOF, failing if the body is truncated.
     pub fn end(&mut self) -> Result<(), Unreadable> {
         let is_whole = matches!(self.left, Left::UntilClosed | Left::Nothing);
         self.left = if is_whole { Left::Nothing } else { Left::Broken };
         is_whole.then_some(()).ok_or(Because("the connection ended before the body was whole"))
     }
 
-    /// The next piece of the body, for which it reads as much as it needs.
+    /// Polls for the next body frame, reading as needed.
     pub fn poll_frame(
         &mut self,
         stream: &mut (impl AsyncRead + Unpin),

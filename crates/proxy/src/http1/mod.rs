@@ -1,8 +1,8 @@
-//! HTTP/1.1 towards clients and towards instances: one reader and one writer for both sides. Whoever has a
-//! request reads and writes both connections, so nothing passes from task to task.
+//! HTTP/1.1 for both clients and instances, with one reader and one writer. A single task drives
+//! both connections of a request, so nothing passes between tasks.
 //!
-//! **Why not hyper**: with it a request cost twice what it costs HAProxy. And its server cannot pass on an
-//! instance's interim answers, by which an instance decides whether it wants an upload.
+//! **Why not hyper**: with it, a request cost twice as much as in HAProxy. Its server also cannot
+//! forward the 1xx responses by which an instance accepts an upload.
 
 mod again;
 mod inbox;

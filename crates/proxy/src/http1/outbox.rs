@@ -1,5 +1,5 @@
-//! What leaves on a connection: heads, and the bodies behind them, with lengths and chunks of our own.
-//! A head and a small body leave in one write; a large piece is not copied.
+//! The HTTP/1.1 writer, which generates its own lengths and chunk framing. A head and a small body
+//! go out in one write; large frames are not copied.
 
 use crate::fields::{Fields, Name, Names};
 use crate::headers::{CLAIMS, HOP_BY_HOP};
@@ -12,20 +12,20 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::AsyncWrite;
 
-/// Bytes that are gathered for one write, at most; and the largest piece that is copied for that.
+/// Maximum bytes coalesced into one write, and the largest frame copied to do so.
 const GATHERED_MAX: usize = 16 << 10;
 const COPIED_MAX: usize = 4 << 10;
-/// What a trailer may not say: a server might take it for a header that was checked.
+/// Fields removed from trailers, because a server might mistake them for validated headers.
 const NO_TRAILERS: Names =
     Names::of(&[Name::ContentLength, Name::Host, Name::Expect]).and(HOP_BY_HOP).and(CLAIMS);
 
-/// See the file's header. Its parts leave in this order.
+/// A connection's write buffer. The three parts are sent in order.
 #[derive(Default)]
 pub(crate) struct Outbox {
     text: Vec<u8>,
     large: Bytes,
     after: Vec<u8>,
-    /// The body is in chunks, and the last one is still to come.
+    /// A chunked body is open and still needs its last chunk.
     chunked: bool,
 }
 
@@ -41,12 +41,12 @@ impl Outbox {
         self.text.is_empty() && self.large.is_empty() && self.after.is_empty()
     }
 
-    /// Whether it takes another piece before some has left.
+    /// Returns whether another frame fits before a flush.
     pub fn has_room(&self) -> bool {
         self.text.len() < GATHERED_MAX && self.large.is_empty() && self.after.is_empty()
     }
 
-    /// Where the next bytes go.
+    /// Returns the buffer to append to.
     fn last(&mut self) -> &mut Vec<u8> {
         if self.large.is_empty() && self.after.is_empty() {
             &mut self.text
@@ -55,7 +55,7 @@ impl Outbox {
         }
     }
 
-    /// The rest of a head; `length`: what it tells of a body that is not in chunks.
+    /// Writes the headers and framing. `length` applies to bodies that are not chunked.
     fn end_head(&mut self, fields: &Fields, length: Option<u64>, chunked: bool) {
         self.chunked = chunked;
         let out = self.last();
@@ -70,20 +70,20 @@ impl Outbox {
         out.extend_from_slice(b"\r\n");
     }
 
-    /// Its fields say nothing of its body.
+    /// Writes a request head, which must have no framing headers.
     pub fn request(&mut self, request: &Request) {
         let out = self.last();
         out.extend_from_slice(request.method.as_str().as_bytes());
         out.push(b' ');
         out.extend_from_slice(request.target.as_bytes());
         out.extend_from_slice(b" HTTP/1.1\r\n");
-        // Some servers wait for a body of these, if its length is not told.
+        // For these methods, some servers wait for a body unless given a length.
         let usually = matches!(request.method, Method::POST | Method::PUT | Method::PATCH);
         let length = request.length.filter(|length| *length > 0 || usually);
         self.end_head(&request.fields, length, request.length.is_none());
     }
 
-    /// Its fields say nothing of its body, unless it has none.
+    /// Writes a response head, which must have no framing headers unless it has no body.
     pub fn response(&mut self, response: &Response, length: Option<u64>, chunked: bool) {
         let out = self.last();
         out.extend_from_slice(b"HTTP/1.1 ");
@@ -94,7 +94,7 @@ impl Outbox {
         self.end_head(&response.fields, length, chunked);
     }
 
-    /// A piece of the body. Trailers end it, and are dropped unless it is in chunks.
+    /// Writes a body frame. Trailers end the body, and are dropped unless it is chunked.
     pub fn frame(&mut self, frame: Frame<Bytes>) {
         let data = match frame.into_data() {
             Ok(data) if data.is_empty() => return,
@@ -118,7 +118,7 @@ impl Outbox {
         }
     }
 
-    /// The body is whole.
+    /// Ends the body.
     pub fn end(&mut self) {
         if self.chunked {
             self.end_with(&Fields::default());
@@ -134,7 +134,7 @@ impl Outbox {
         }
     }
 
-    /// Ready when all has left; `sent` grows by what has.
+    /// Writes everything buffered, adding the byte count to `sent`.
     pub fn poll_flush(
         &mut self,
         stream: &mut (impl AsyncWrite + Unpin),
@@ -159,7 +159,7 @@ impl Outbox {
             self.large.advance(of_large);
             self.after.drain(..count - of_text - of_large);
             if of_large > 0 && self.large.is_empty() {
-                // The buffer that it is a piece of can be used again.
+                // Drop the reference so that the underlying buffer can be reused.
                 self.large = Bytes::new();
             }
         }

@@ -1,9 +1,11 @@
-//! A client's connection: one request after the other.
+//! Serves an HTTP/1.1 client connection, one request at a time.
 //!
 //! **Invariants**
-//! - One task does all that is done with a connection. Its lock is for the request's body, which reads it
-//!   from within the exchange, and is never held while the exchange or an answer's body is polled.
-//! - A connection is not closed while its client may still send: that would take the answer back.
+//! - One task does all work on a connection. The lock exists for the request body, which reads the
+//!   connection from inside the exchange. It is never held while the exchange or a response body is
+//!   polled.
+//! - A connection is not closed while its client may still be sending, since the reset could
+//!   discard the response.
 
 use super::{HEAD_MAX, Inbox, Outbox, Unreadable};
 use crate::body::{Answer, NEXT_WITHIN, READ_ON_FOR, Upload};
@@ -31,13 +33,13 @@ struct Wire {
     stream: Watched,
     inbox: Inbox,
     out: Outbox,
-    /// Somebody reads the request's body.
+    /// The request body still has a reader.
     wanted: bool,
-    /// The client waits for `100 Continue` before it sends that.
+    /// The client waits for `100 Continue` before sending the body.
     expects: bool,
 }
 
-/// See the file's header.
+/// An HTTP/1.1 client connection.
 pub(crate) struct Connection(Mutex<Wire>);
 
 /// A request's body.
@@ -67,7 +69,7 @@ impl Wire {
         self.out.poll_flush(&mut self.stream, cx, &mut 0)
     }
 
-    /// The next request, and whether another may follow; `None`: none comes.
+    /// Polls for the next request and its keep-alive flag; `None` if there are no more.
     fn poll_request(
         &mut self,
         cx: &mut Context<'_>,
@@ -88,7 +90,8 @@ impl Wire {
         }
     }
 
-    /// While a request is served: passes over a body that nobody wants, and fails if the client has gone.
+    /// While a request is being served, drains an unwanted body and fails if the client
+    /// disconnects.
     fn listen(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         while !self.inbox.is_at_end() {
             if self.wanted || self.inbox.is_broken() {
@@ -109,7 +112,7 @@ impl Wire {
     }
 }
 
-/// What a request says of how it is answered.
+/// Request properties that affect how the response is written.
 #[derive(Clone, Copy, Default)]
 struct Manner {
     asks_for_head: bool,
@@ -129,7 +132,7 @@ impl Manner {
     }
 }
 
-/// Serves it to its end, or until it goes on with another protocol: then that is its tunnel.
+/// Serves a connection until it closes. After a protocol upgrade, returns the tunnel's future.
 pub(crate) async fn serve(
     stream: Watched,
     directory: &Arc<Directory>,
@@ -138,7 +141,7 @@ pub(crate) async fn serve(
     let (inbox, out) = Default::default();
     let wire = Wire { stream, inbox, out, wanted: false, expects: false };
     let connection = Arc::new(Connection(Mutex::new(wire)));
-    // A connection that breaks is a usual end.
+    // A broken connection is routine.
     let ended = connection.answer_all(directory, &client).await.ok()?;
     let wire = Arc::into_inner(connection)?.0.into_inner().unwrap_or_else(PoisonError::into_inner);
     let Wire { mut stream, mut inbox, .. } = wire;
@@ -157,7 +160,7 @@ pub(crate) async fn serve(
     None
 }
 
-/// Reads what nobody wants, piece by piece, for as long as there is another and it is worth waiting for.
+/// Discards input until it ends or a drain timeout expires.
 async fn read_on(mut piece: impl FnMut(&mut Context<'_>) -> Poll<bool>) {
     let all = async { while timeout(NEXT_WITHIN, poll_fn(&mut piece)).await == Ok(true) {} };
     let _ = timeout(READ_ON_FOR, all).await;
@@ -165,11 +168,11 @@ async fn read_on(mut piece: impl FnMut(&mut Context<'_>) -> Poll<bool>) {
 
 impl Connection {
     fn wire(&self) -> MutexGuard<'_, Wire> {
-        // A task that panics ends, and nobody else has it.
+        // Ignore poisoning: only one task uses the lock, and a panic ends it.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Passes an interim answer on, unless the client does not wait for it or does not read.
+    /// Forwards a 1xx response, unless the client does not expect it or is not reading.
     pub fn hint(&self, response: &Response) {
         let wire = &mut *self.wire();
         let goes_on = response.status == StatusCode::CONTINUE;
@@ -206,7 +209,7 @@ impl Connection {
         }
     }
 
-    /// Has a request answered; fails if its client goes meanwhile.
+    /// Forwards a request, failing if the client disconnects meanwhile.
     async fn exchange(
         self: &Arc<Connection>,
         directory: &Arc<Directory>,
@@ -220,7 +223,7 @@ impl Connection {
             let wire = &mut *self.wire();
             (wire.wanted, wire.expects) = (true, expects);
             upload = Upload::Http1(Incoming(self.clone()));
-            // An instance may not know that a client waits for its word.
+            // The instance may never send `100 Continue`.
             patience = expects.then(|| Box::pin(sleep(PATIENCE)));
         }
         let hints = takes_hints.then_some(&**self);
@@ -240,12 +243,13 @@ impl Connection {
         .await
     }
 
-    /// Writes the head of an answer; gives whether a body follows, and whether the connection stays.
+    /// Writes a response head. Returns whether a body follows and whether to keep the connection
+    /// alive.
     fn begin(&self, mut response: Response, length: Option<u64>, manner: Manner) -> (bool, bool) {
         let wire = &mut *self.wire();
         let is_bare = response.is_bare(manner.asks_for_head);
         let fields = &mut response.fields;
-        // Nobody knows whether a client that was not asked for its body sends it.
+        // A client that got no `100 Continue` may or may not send its body.
         let is_unclear = std::mem::take(&mut wire.expects) || wire.inbox.is_broken();
         let stays = manner.stays
             && !is_unclear
@@ -260,7 +264,7 @@ impl Connection {
         if !fields.has(Name::Date) {
             fields.add(Name::Date, httpdate::fmt_http_date(SystemTime::now()));
         }
-        // An answer to HEAD tells the length that a body would have.
+        // A response to HEAD keeps the length that its body would have.
         if !is_bare || response.status == StatusCode::NO_CONTENT {
             fields.remove(Name::ContentLength);
         }
@@ -269,7 +273,7 @@ impl Connection {
         (!is_bare, stays)
     }
 
-    /// Sends an answer; gives whether the connection stays.
+    /// Sends a response and returns whether to keep the connection alive.
     async fn send(&self, response: Response, body: Answer, manner: Manner) -> io::Result<bool> {
         let (has_body, mut stays) = self.begin(response, body.size_hint().exact(), manner);
         let mut body = Some(body).filter(|body| has_body && !body.is_end_stream());
@@ -283,7 +287,7 @@ impl Connection {
                     };
                     let is_last = frame.is_none() || rest.is_end_stream();
                     match frame {
-                        // The client sees that: its connection ends before the message does.
+                        // Closing the connection mid-message signals the error to the client.
                         Some(Err(_)) => {
                             (body, stays) = (None, false);
                             break;
@@ -313,10 +317,10 @@ impl Connection {
         .await
     }
 
-    /// Passes over what is left of the request's body; whether it has ended.
+    /// Drains the rest of the request body and returns whether it ended.
     async fn finish_upload(&self) -> bool {
         if !self.wire().inbox.is_at_end() {
-            // Rare, and its timers are large.
+            // Boxed because this is rare and its timers are large.
             Box::pin(read_on(|cx| {
                 let wire = &mut *self.wire();
                 wire.inbox
