@@ -1,4 +1,4 @@
-//! What etcd's calls and pages need of whoever asks. What is not here is for nobody but `root`.
+//! Permissions required by etcd's RPCs and HTTP endpoints. Anything not listed requires `root`.
 
 use crate::gateway;
 use synod_http::{Request, about_node, is_grpc};
@@ -7,7 +7,7 @@ pub(crate) use synod_services::access::{
     permit_txn, spawn, who,
 };
 
-/// What a request needs, by its path.
+/// Returns the permission that a request's path requires.
 pub fn needs(request: &Request) -> Need {
     match request.uri().path() {
         path if is_grpc(request.headers()) => need_of_method(path),
@@ -20,7 +20,7 @@ pub fn needs(request: &Request) -> Need {
     }
 }
 
-/// What a gRPC method needs, by its path.
+/// Returns the permission that a gRPC method requires.
 pub(crate) fn need_of_method(path: &str) -> Need {
     let Some((service, method)) = path.trim_start_matches('/').split_once('/') else {
         return Need::Root;

@@ -1,4 +1,4 @@
-//! Users, roles and tokens, as etcd's clients manage them.
+//! etcd's Auth service: users, roles and tokens.
 
 use crate::access::{Action, Who, authorize, from};
 use crate::etcd::Etcd;
@@ -41,7 +41,8 @@ fn permission_of(grant: &Grant) -> Permission {
     Permission { perm_type: kind.into(), key, range_end: end }
 }
 
-/// Changes that need no more than their words: the call, what it makes of the request, its answer.
+/// Implements `Auth`. Each entry defines a simple RPC: its name, request and response types, and
+/// the change that it applies.
 macro_rules! changes {
     ($($name:ident: $request:ident => $response:ident, |$r:ident| $change:expr;)*) => {
         #[tonic::async_trait]
@@ -178,7 +179,7 @@ changes! {
         let perm = r.perm.ok_or_else(error::permission_not_given)?;
         let kind = permission::Type::try_from(perm.perm_type);
         let kind = kind.map_err(|_| error::permission_not_given())?;
-        // An end of one zero byte stands for all keys from the first on.
+        // A range end of one zero byte means all keys from `key` onward.
         let is_empty = !matches!(&perm.range_end[..], [] | [0]) && perm.range_end <= perm.key;
         if is_empty || perm.key.is_empty() {
             return Err(error::invalid_auth_management());

@@ -1,5 +1,5 @@
-//! The state as etcd keeps it: a database of bbolt, so that `etcdctl snapshot save` gives a file that
-//! `etcdutl snapshot restore` takes.
+//! Exports the state as an etcd bbolt database, so that `etcdutl snapshot restore` accepts the
+//! output of `etcdctl snapshot save`.
 
 use crate::bolt::{self, PAGE, Tree};
 use bytes::Bytes;
@@ -10,10 +10,10 @@ use synod_host::HostView;
 use synod_mvcc::{Grant, KeyRange, KeyValue, Published, ROOT, RangeRequest, Users, Write};
 use synod_services::Result;
 
-/// Bytes of one piece.
+/// Chunk size in bytes.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// etcd's record of a lease.
+/// etcd's stored lease record.
 #[derive(Clone, PartialEq, Message)]
 struct Lease {
     #[prost(int64, tag = "1")]
@@ -24,7 +24,7 @@ struct Lease {
     left: i64,
 }
 
-/// etcd's record of a user, with what its public description leaves out.
+/// etcd's stored user record, including fields that its public protobuf omits.
 #[derive(Clone, PartialEq, Message)]
 struct User {
     #[prost(string, tag = "1")]
@@ -37,10 +37,10 @@ struct User {
     options: Option<authpb::UserAddOptions>,
 }
 
-/// A tree of few pairs.
+/// A small bucket: its name and key-value pairs.
 type Small = (&'static str, Vec<(Vec<u8>, Vec<u8>)>);
 
-/// A revision as a key of etcd's history.
+/// Encodes a revision as a key in etcd's `key` bucket.
 fn place(revision: i64, sub: u32) -> Vec<u8> {
     [&revision.to_be_bytes()[..], b"_", &u64::from(sub).to_be_bytes()].concat()
 }
@@ -61,14 +61,14 @@ fn pair(write: Write) -> (Vec<u8>, Vec<u8>) {
     (key, record.encode_to_vec())
 }
 
-/// The hash of the pairs that live at a revision, as an etcd without older versions has it. No compaction
-/// changes it. It takes long: call it on a thread for it.
+/// Hashes the pairs that are live at `revision`, as an etcd without older versions would.
+/// Compaction does not affect the result. Slow: call it on a blocking thread.
 pub fn hash(state: &Published<HostView>, revision: i64) -> Result<u32> {
     let at = |key| {
         let range = KeyRange { key, ..KeyRange::default() };
         state.range(&RangeRequest { range, revision, ..RangeRequest::default() })
     };
-    // Refuses a revision that is compacted, or still to come.
+    // Rejects compacted and future revisions.
     at("\0".into())??;
     let mut sum = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
     sum.update(b"key");
@@ -124,7 +124,7 @@ fn users(all: &Users) -> [Small; 3] {
     [("auth", auth), ("authRoles", roles), ("authUsers", users)]
 }
 
-/// All trees but that of the history, by name.
+/// Returns all buckets except `key`, sorted by name.
 fn small(state: &Published<HostView>) -> Result<Vec<Small>> {
     let clock = state.lease_clock();
     let mut leases = Vec::new();
@@ -153,8 +153,8 @@ fn small(state: &Published<HostView>) -> Result<Vec<Small>> {
     Ok(all)
 }
 
-/// Gives the database in pieces, with the bytes that are left after each, and then the SHA-256 of all,
-/// as etcd does. It takes long: call it on a thread for it. Ends when a piece is refused.
+/// Passes the database to `give` in chunks, each with the remaining byte count, then its SHA-256 as
+/// etcd does. Stops if `give` fails. Slow: call it on a blocking thread.
 pub fn export(
     state: &Published<HostView>,
     mut give: impl FnMut(Bytes, u64) -> Result<()>,
@@ -168,7 +168,7 @@ pub fn export(
         roots.push((name, root));
         next = behind;
     }
-    // The tree of trees is one page, whatever it holds; history follows.
+    // The root bucket always takes one page. The `key` bucket follows it.
     let (top, history) = (next, next + 1);
     let mut tree = Tree::new(history);
     state.each_write(|write| -> Result<()> {

@@ -1,11 +1,11 @@
-//! Writing trees of bbolt, etcd's database, page by page.
+//! A page-by-page writer for B+trees of bbolt, etcd's database.
 //!
-//! A page names those below it by their numbers, and these follow from the sizes of what comes before.
-//! So whoever writes a file from its beginning goes over the pairs twice.
+//! A page refers to its children by page ID, and IDs depend on the sizes of all earlier pages.
+//! Writing a file sequentially therefore takes two passes over the pairs.
 
-/// Bytes of a page; a longer one takes several.
+/// Page size in bytes. Larger nodes use overflow pages.
 pub const PAGE: usize = 4 << 10;
-/// A page's head: its number, kind, count of entries, and how many pages follow that belong to it.
+/// Page header size: ID, flags, entry count and overflow page count.
 const HEAD: usize = 16;
 const ENTRY: usize = 16;
 const BRANCH: u16 = 1;
@@ -16,14 +16,14 @@ const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 /// bbolt panics when it rebalances a page whose parent has fewer children.
 const CHILDREN_MIN: usize = 2;
-/// Of an entry whose value names another tree.
+/// Flag for an entry whose value refers to a bucket.
 const BUCKET: u32 = 1;
 
 fn set(page: &mut [u8], at: usize, bytes: &[u8]) {
     page[at..at + bytes.len()].copy_from_slice(bytes);
 }
 
-/// Fills a page up to its end, and writes its head.
+/// Pads a page to a page boundary and writes its header.
 fn finish(mut page: Vec<u8>, id: u64, kind: u16, count: usize) -> Vec<u8> {
     page.resize(page.len().next_multiple_of(PAGE), 0);
     let more = page.len() / PAGE - 1;
@@ -34,8 +34,8 @@ fn finish(mut page: Vec<u8>, id: u64, kind: u16, count: usize) -> Vec<u8> {
     page
 }
 
-/// The pages at the beginning: two that describe the whole, and one that says that none is free.
-/// `root`: the tree of all trees; `pages`: how many there are.
+/// Returns the two meta pages and an empty freelist page. `root` is the root bucket's page, and
+/// `pages` the total page count.
 pub fn begin(root: u64, pages: u64) -> Vec<u8> {
     let whole = |id: u64| {
         let mut about = Vec::with_capacity(64);
@@ -71,29 +71,29 @@ fn branches(mut level: &[(Vec<u8>, u64)]) -> Vec<&[(Vec<u8>, u64)]> {
     groups
 }
 
-/// A tree that is being written.
+/// A B+tree under construction.
 pub struct Tree {
-    /// Number of the next page.
+    /// Next page ID.
     next: u64,
     flags: u32,
     pairs: Vec<(Vec<u8>, Vec<u8>)>,
     bytes: usize,
-    /// The first key of each leaf, and its number.
+    /// First key and page ID of each leaf.
     leaves: Vec<(Vec<u8>, u64)>,
 }
 
 impl Tree {
-    /// Of pairs; its first page has this number.
+    /// Creates a tree of key-value pairs that starts at page `first`.
     pub fn new(first: u64) -> Tree {
         Tree { next: first, flags: 0, pairs: Vec::new(), bytes: HEAD, leaves: Vec::new() }
     }
 
-    /// Of other trees, by their names.
+    /// Creates a tree whose entries are named buckets.
     pub fn of_trees(first: u64) -> Tree {
         Tree { flags: BUCKET, ..Tree::new(first) }
     }
 
-    /// Takes the next pair, by key; gives a page when it is full.
+    /// Appends a pair in key order. Returns a leaf page when one is full.
     pub fn push(&mut self, key: Vec<u8>, value: Vec<u8>) -> Option<Vec<u8>> {
         let more = ENTRY + key.len() + value.len();
         let full = !self.pairs.is_empty() && self.bytes + more > PAGE;
@@ -103,7 +103,7 @@ impl Tree {
         page
     }
 
-    /// The same for a tree of trees, with the number of the other's root.
+    /// Appends a bucket with the given root page, like [`Tree::push`].
     pub fn push_tree(&mut self, name: &str, root: u64) -> Option<Vec<u8>> {
         self.push(name.into(), [root.to_le_bytes(), [0; 8]].concat())
     }
@@ -131,7 +131,7 @@ impl Tree {
         page
     }
 
-    /// The pages that are left, the number of its root, and that of the next page behind it.
+    /// Returns the remaining pages, the root page ID and the next free page ID.
     pub fn end(mut self) -> (Vec<u8>, u64, u64) {
         let mut pages = self.leaf();
         let mut level = std::mem::take(&mut self.leaves);

@@ -1,4 +1,4 @@
-//! The calls about cells, and the door of the cell where a call's keys lie.
+//! The Cells service, and routing of requests to the cell that owns their keys.
 
 use crate::error;
 use crate::etcd::Etcd;
@@ -10,18 +10,18 @@ use synod_services::cells::{self, Create, Known};
 use tonic::{Request, Response, Status};
 
 impl Etcd {
-    /// The door of the cell where all of a range lies; none: this one.
+    /// Returns the handler of the cell that owns the whole range, or `None` for this cell.
     pub(crate) fn of_range(&self, range: &KeyRange) -> Result<Option<Etcd>, Status> {
         let number = cells::of_range(self.keyspace(), range).map_err(error::of)?;
         number.map(|number| self.of_cell(number)).transpose()
     }
 
-    /// The same for one key.
+    /// Like `of_range`, for one key.
     pub(crate) fn of_key(&self, key: &bytes::Bytes) -> Result<Option<Etcd>, Status> {
         self.of_range(&KeyRange { key: key.clone(), end: Default::default() })
     }
 
-    /// The same for all that a transaction may touch.
+    /// Like `of_range`, for all keys that a transaction may touch.
     pub(crate) fn of_txn(&self, txn: &TxnRequest) -> Result<Option<Etcd>, Status> {
         let number = cells::of_txn(self.keyspace(), txn).map_err(error::of)?;
         number.map(|number| self.of_cell(number)).transpose()

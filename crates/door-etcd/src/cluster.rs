@@ -1,4 +1,4 @@
-//! Who belongs to the cluster.
+//! etcd's Cluster service: membership.
 
 use crate::error;
 use crate::etcd::Etcd;
@@ -78,14 +78,14 @@ impl Cluster for Etcd {
     }
 }
 
-/// The members of a cell at its own addresses. They come and go with those of the first cell.
+/// The Cluster service on a cell's own ports. Membership follows that of the first cell.
 pub(crate) struct MembersOf {
     pub cell: Etcd,
     pub first: Etcd,
 }
 
 impl MembersOf {
-    /// With the addresses where the members serve this cell.
+    /// Lists the members with their client URLs for this cell.
     fn list(&self) -> Vec<pb::Member> {
         let mut all = self.cell.member_list();
         let number = self.cell.handle().cell();
@@ -101,7 +101,7 @@ impl MembersOf {
     }
 }
 
-/// The same address with a port that is higher by so much.
+/// Adds `offset` to a URL's port.
 fn higher(url: &str, offset: u16) -> Option<String> {
     let (host, port) = url.trim_end_matches('/').rsplit_once(':')?;
     Some(format!("{host}:{}", port.parse::<u16>().ok()?.checked_add(offset)?))

@@ -1,4 +1,4 @@
-//! Protobuf messages to the keyspace's words and back. Byte strings are shared.
+//! Conversions between protobuf messages and keyspace types. Byte strings are shared, not copied.
 
 use crate::error;
 use synod_etcd_proto::etcdserverpb as pb;
@@ -70,8 +70,7 @@ fn txn(r: pb::TxnRequest) -> Result<TxnRequest, Status> {
     })
 }
 
-/// A transaction as the command to propose, checked; `ops_max` is the longest
-/// list allowed.
+/// Converts and validates a transaction. `ops_max` limits the length of each list.
 pub fn txn_request(r: pb::TxnRequest, ops_max: usize) -> Result<TxnRequest, Status> {
     let request = txn(r)?;
     check_txn(&request, ops_max).map_err(error::of)?;
@@ -100,7 +99,7 @@ fn compare(c: pb::Compare) -> Result<Compare, Status> {
         Ok(PbResult::NotEqual) => CompareResult::NotEqual,
         Err(_) => return Err(unknown("result")),
     };
-    // The named target decides; an operand of another kind counts as absent.
+    // `target` decides the comparison; an operand of another type counts as absent.
     let number =
         |of: fn(&TargetUnion) -> Option<i64>| c.target_union.as_ref().and_then(of).unwrap_or(0);
     let target = match PbTarget::try_from(c.target) {
@@ -180,7 +179,7 @@ pub(crate) fn txn_response(r: TxnResult, header: &pb::ResponseHeader) -> pb::Txn
     pb::TxnResponse { header: Some(*header), ..inner_txn(r, &mut revision, header.revision) }
 }
 
-/// Whether a transaction wrote anything.
+/// Returns whether a transaction wrote anything.
 fn wrote(r: &TxnResult) -> bool {
     r.responses.iter().any(|op| match op {
         OpResult::Range(_) => false,
@@ -190,7 +189,7 @@ fn wrote(r: &TxnResult) -> bool {
     })
 }
 
-/// The responses of one list; `revision` becomes `after` at the first write.
+/// Converts one list of responses, advancing `revision` to `after` at the first write.
 fn inner_txn(r: TxnResult, revision: &mut i64, after: i64) -> pb::TxnResponse {
     use pb::response_op::Response;
     let mut answer = |op| {

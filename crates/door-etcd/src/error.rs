@@ -1,4 +1,4 @@
-//! Errors as gRPC tells them. The words that clients match on are etcd's.
+//! gRPC errors. Messages that clients match on are identical to etcd's.
 
 use synod_consensus::Refusal;
 use synod_host::RequestError;
@@ -8,7 +8,7 @@ use synod_txn::OVER_CELLS_HEADER;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
-/// gRPC's code for a kind of errors.
+/// Maps an error kind to its gRPC code.
 pub(crate) fn code(kind: Kind) -> Code {
     match kind {
         Kind::InvalidArgument => Code::InvalidArgument,
@@ -28,7 +28,7 @@ pub(crate) fn code(kind: Kind) -> Code {
     }
 }
 
-/// Why something was not done.
+/// Converts an error to a gRPC status.
 pub(crate) fn of(why: impl Into<Error>) -> Status {
     let why = why.into();
     let (code, words) = (code(why.kind()), why.to_string());
@@ -42,7 +42,7 @@ pub(crate) fn of(why: impl Into<Error>) -> Status {
     }
 }
 
-/// What this crate finds by itself, and tells like what the services find.
+/// Defines errors that this crate detects itself but reports as the services layer does.
 macro_rules! errors_of_services {
     ($($name:ident: $why:expr;)*) => { $(pub(crate) fn $name() -> Status { of($why) })* };
 }
@@ -77,7 +77,7 @@ etcd_errors! {
     no_downgrade: FailedPrecondition "etcdserver: no inflight downgrade job";
 }
 
-/// A key of another cell cannot hang on a lease of the first.
+/// Returns the error for attaching another cell's key to a lease of the first cell.
 pub(crate) fn lease_of_main(id: i64) -> Status {
     Status::failed_precondition(format!(
         "synod: lease {id:x} is of cell main and the key of another one: grant one there, with \

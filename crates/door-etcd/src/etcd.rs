@@ -1,4 +1,4 @@
-//! What all services of the door share.
+//! State shared by all of the API's services.
 
 use crate::access::from;
 use crate::metrics::CallMetrics;
@@ -22,29 +22,29 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Status;
 
-/// The version of etcd whose interface this is; clients choose features by it.
+/// The etcd version that this API emulates. Clients select features by it.
 pub const ETCD_VERSION: &str = "3.7.0";
 
-/// Bounds and timings of the door.
+/// Limits and timings of the etcd API.
 #[derive(Clone, Debug)]
 pub struct EtcdConfig {
-    /// Largest request, bytes (etcd's --max-request-bytes).
+    /// Maximum request size in bytes (etcd's `--max-request-bytes`).
     pub request_bytes_max: usize,
-    /// Most operations in a list of a transaction (etcd's --max-txn-ops).
+    /// Maximum operations per transaction list (etcd's `--max-txn-ops`).
     pub txn_ops_max: usize,
-    /// Interval of progress notes on idle watches that asked for them, ms.
+    /// Interval of progress notifications on idle watches that request them, in ms.
     pub progress_ms: u64,
-    /// Bytes of answers that may wait for one slow watch stream.
+    /// Maximum bytes buffered for one slow watch stream.
     pub watch_buffer_bytes: usize,
-    /// The quota of the first cell, told by Status; 0: none.
+    /// Quota of the first cell, reported by Status; 0 for none.
     pub quota_bytes: u64,
-    /// Requests that take so long are told of as slow, ms; 0: none is.
+    /// Threshold for reporting a request as slow, in ms; 0 disables reporting.
     pub slow_ms: u64,
-    /// The election timeout, ms. Streams that require a leader outlast several.
+    /// Election timeout in ms. Streams that require a leader survive several.
     pub election_ms: u64,
-    /// How its users log in.
+    /// Authentication settings.
     pub login: LoginConfig,
-    /// The keys that open the sealed secrets.
+    /// Keys that decrypt sealed secrets.
     pub master_keys: MasterKeys,
 }
 
@@ -64,31 +64,32 @@ impl Default for EtcdConfig {
     }
 }
 
-/// One member's etcd door. Cheap to clone.
+/// The etcd API handler of one member. Cheap to clone.
 #[derive(Clone)]
 pub struct Etcd(Arc<Inner>);
 
 struct Inner {
     keyspace: Keyspace,
-    /// The doors of the other cells, once somebody asked.
+    /// Handlers for other cells, created on demand.
     others: RwLock<BTreeMap<u32, Etcd>>,
-    /// Its own work, which ends with it.
+    /// Background tasks, aborted on drop.
     _tasks: JoinSet<()>,
     config: EtcdConfig,
     hub: Arc<Hub>,
     leader_monitor: Arc<LeaderMonitor>,
-    /// Events in the queues of all streams.
+    /// Events queued across all watch streams.
     pending: Arc<Gauge>,
     metrics: CallMetrics,
     login: Login,
     rooms: OnceLock<AskRooms>,
 }
 
-/// Asks all nodes for the room on their disks.
+/// A callback that queries all nodes for their free disk space.
 pub type AskRooms = Arc<dyn Fn() -> Pin<Box<dyn Future<Output = Rooms> + Send>> + Send + Sync>;
 
 impl Etcd {
-    /// A door in front of this member. Call it within a runtime: its tasks run there.
+    /// Creates the handler for a member. Must be called within a Tokio runtime, where it spawns its
+    /// tasks.
     pub fn new(handle: Handle, config: EtcdConfig) -> Etcd {
         let sealer = Sealer::new(handle.clone(), config.master_keys.clone());
         let login = Login::new(handle.clone(), &config.login, sealer.clone());
@@ -116,7 +117,7 @@ impl Etcd {
         }))
     }
 
-    /// By this it asks from now on whether there is room for another cell.
+    /// Sets the callback that checks disk space before a cell is created.
     pub fn ask_rooms_by(&self, ask: AskRooms) {
         let _ = self.0.rooms.set(ask);
     }
@@ -128,7 +129,7 @@ impl Etcd {
         }
     }
 
-    /// The door of another cell, to which this node has a member.
+    /// Returns the handler for another cell that has a member on this node.
     pub(crate) fn of_cell(&self, number: u32) -> Result<Etcd, Status> {
         let keyspace = self.keyspace().of_cell(number).map_err(error::of)?;
         let others = self.0.others.read().unwrap_or_else(|e| e.into_inner());
@@ -138,17 +139,17 @@ impl Etcd {
         drop(others);
         let door = Etcd::of(keyspace, self.0.config.clone(), self.login().clone());
         let mut others = self.0.others.write().unwrap_or_else(|e| e.into_inner());
-        // Those of cells that went end here.
+        // Drop the handlers of removed cells.
         others.retain(|number, _| self.handle().of_cell(*number).is_some());
         Ok(others.entry(number).or_insert(door).clone())
     }
 
-    /// The cell, and what is done in it for its users.
+    /// Returns the cell's keyspace.
     pub fn keyspace(&self) -> &Keyspace {
         &self.0.keyspace
     }
 
-    /// Users and roles, which all cells share.
+    /// Returns the users and roles, which all cells share.
     pub(crate) fn users(&self) -> Arc<Users> {
         self.keyspace().users()
     }
@@ -161,13 +162,13 @@ impl Etcd {
         &self.0.leader_monitor
     }
 
-    /// The queue of a new stream of watches.
+    /// Creates the event queue for a new watch stream.
     pub(crate) fn new_queue(&self) -> Queue {
         let demand = self.connections().demand().clone();
         Queue::new(self.0.config.watch_buffer_bytes, self.0.pending.clone(), demand, from())
     }
 
-    /// Events in the queues of all streams.
+    /// Returns the number of events queued across all watch streams.
     pub(crate) fn pending(&self) -> i64 {
         self.0.pending.get()
     }
@@ -176,29 +177,29 @@ impl Etcd {
         &self.0.metrics
     }
 
-    /// Where users log in.
+    /// Returns the authenticator.
     pub fn login(&self) -> &Login {
         &self.0.login
     }
 
-    /// Tells when a range may lie in another cell than before, or somebody may have lost a right.
+    /// Subscribes to changes that may move a range to another cell or revoke a permission.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.keyspace().changes()
     }
 
-    /// Where the connections of its clients are counted.
+    /// Returns the client connection statistics.
     pub fn connections(&self) -> &Arc<Counts> {
         &self.0.metrics.connections
     }
 
-    /// Whoever asks now has made this call in vain, for this key.
+    /// Records that the current caller made a futile call, such as a failed compare.
     pub(crate) fn note_vain(&self, call: &str, key: &[u8]) {
         use crate::access::{from, who};
         let kind = || Some(synod_http::Kind::new(from()?, who().user().cloned(), call, key));
         self.connections().vain().note(0, kind);
     }
 
-    /// Whoever asks now has made this mistake in a call for this key, which took so long.
+    /// Records a misuse of the API by the current caller, with the call's duration.
     pub(crate) fn note_mistake(&self, which: Mistake, call: &str, key: &[u8], took: Duration) {
         use crate::access::{from, who};
         if let Some(from) = from() {
@@ -215,12 +216,12 @@ impl Etcd {
         &self.0.config
     }
 
-    /// The longest message: etcd's own margin over the largest request is for what else is in it.
+    /// Returns the maximum gRPC message size: the request limit plus etcd's margin for overhead.
     pub(crate) fn message_bytes_max(&self) -> usize {
         self.config().request_bytes_max + (512 << 10)
     }
 
-    /// At how many logical bytes the cell refuses writes; 0: no quota.
+    /// Returns the logical size at which the cell rejects writes; 0 for no quota.
     pub(crate) fn quota_bytes(&self) -> u64 {
         let own =
             |first: Handle| Some(first.published().cells().get(self.handle().cell())?.quota_bytes);
@@ -232,12 +233,12 @@ impl Etcd {
         convert::header(self.keyspace().stamp(revision, term))
     }
 
-    /// A header with the present revision and ballot.
+    /// Returns a header with the current revision and term.
     pub(crate) fn header_now(&self) -> pb::ResponseHeader {
         convert::header(self.keyspace().stamp_now())
     }
 
-    /// Has a command agreed on that touches no keys; gives its outcome and the header.
+    /// Commits a command that touches no keys, and returns its outcome and header.
     pub(crate) async fn run(
         &self,
         command: Command,
@@ -246,12 +247,12 @@ impl Etcd {
         Ok((outcome, convert::header(at)))
     }
 
-    /// Refuses whoever may not use a range so.
+    /// Checks that the caller has `right` on `range`.
     pub(crate) fn permit(&self, range: &KeyRange, right: Right) -> Result<(), Status> {
         self.keyspace().permit(range, right).map_err(error::of)
     }
 
-    /// Waits until this member has all that was agreed on before, unless what it has will do.
+    /// Waits until this member has applied all earlier commits, unless the read is serializable.
     pub(crate) async fn read_barrier(&self, serializable: bool) -> Result<(), Status> {
         if serializable {
             return Ok(());
@@ -259,7 +260,7 @@ impl Etcd {
         self.keyspace().barrier().await.map_err(error::of)
     }
 
-    /// Reads what is published.
+    /// Reads from the published state.
     pub(crate) async fn read(&self, request: RangeRequest) -> Result<RangeResult, Status> {
         self.keyspace().read(request).await.map(|(found, _)| found).map_err(error::of)
     }

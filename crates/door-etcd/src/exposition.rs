@@ -1,5 +1,5 @@
-//! What etcd's API shows on the metrics page, by etcd's names, so that its dashboards and alerts
-//! work. Every value is read where it arises; a name without a true value is left out.
+//! Metrics under etcd's names, so that its dashboards and alerts work. Each value is read from its
+//! source; metrics without a true equivalent are omitted.
 
 use crate::etcd::{ETCD_VERSION, Etcd};
 use crate::families::METRICS;
@@ -8,7 +8,7 @@ use crate::metrics::CODE_NAMES;
 use synod_host::metrics::PeerMetrics;
 use synod_metrics::{Counter, Page};
 
-/// Writes all that a member and its APIs show.
+/// Writes all metrics of a member and its APIs.
 pub(crate) fn show(page: &mut Page, door: &Etcd) {
     page.describe(METRICS);
     server(page, door);
@@ -32,7 +32,7 @@ fn server(page: &mut Page, door: &Etcd) {
     page.number("etcd_server_proposals_committed_total", committed);
     page.number("etcd_server_proposals_applied_total", published.applied());
     page.number("etcd_server_proposals_pending", m.pending.get());
-    // etcd always has a quota, and its alerts divide by it: without one nothing is near it.
+    // etcd always has a quota and its alerts divide by it, so report none as infinite.
     match door.quota_bytes() {
         0 => page.number("etcd_server_quota_backend_bytes", "+Inf"),
         bytes => page.number("etcd_server_quota_backend_bytes", bytes),

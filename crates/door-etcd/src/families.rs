@@ -1,8 +1,8 @@
-//! etcd's families on the metrics page: their names, types and meanings.
+//! Names, types and help texts of etcd's metrics.
 
 use synod_metrics::{Family, counter, gauge, histogram};
 
-/// The families.
+/// The metric families of the etcd API.
 pub const METRICS: &[Family] = &[
     gauge("etcd_server_has_leader", "Whether a leader is known."),
     gauge("etcd_server_is_leader", "Whether this member leads."),

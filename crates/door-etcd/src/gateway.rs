@@ -1,10 +1,9 @@
-//! The JSON gateway: `/v3/...` over HTTP/1, each path one gRPC method. JSON
-//! becomes the method's message by reflection, the call goes through the same
-//! services, and what they answer becomes JSON again.
+//! The JSON gateway: each `/v3/...` path maps to one gRPC method. Requests are converted to
+//! protobuf by reflection and run through the same services; responses are converted back.
 //!
-//! JSON as etcd's gateway has it: names as in the `.proto` files, 64-bit numbers
-//! as strings, bytes in base64, default values left out; a stream is one
-//! `{"result": ...}` a line.
+//! The JSON matches etcd's gateway: field names as in the `.proto` files, 64-bit numbers as
+//! strings, bytes in base64, and default values omitted. A stream has one `{"result": ...}` per
+//! line.
 
 use crate::access::{Need, need_of_method};
 use crate::coord::{FENCE_HEADER, check_fence, fence_of};
@@ -28,7 +27,7 @@ use synod_http::{Body, Subject, Unread, respond, whole};
 use tonic::{Code, Status};
 use tower_service::Service;
 
-/// Path to method; `/v3beta/` and `/v3alpha/` of older clients mean the same.
+/// Maps HTTP paths to gRPC methods. `/v3beta/` and `/v3alpha/` are aliases for older clients.
 const PATHS: &[(&str, &str)] = &[
     ("/v3/kv/range", "/etcdserverpb.KV/Range"),
     ("/v3/kv/put", "/etcdserverpb.KV/Put"),
@@ -83,7 +82,7 @@ const PATHS: &[(&str, &str)] = &[
     ("/v3/election/resign", "/v3electionpb.Election/Resign"),
 ];
 
-/// The same for Synod's own interface.
+/// Maps the HTTP paths of Synod's own API to gRPC methods.
 const OWN_PATHS: &[(&str, &str)] = &[
     ("/synod/v1/session/open", "/synod.v1.Session/Open"),
     ("/synod/v1/session/keepalive", "/synod.v1.Session/KeepAlive"),
@@ -122,7 +121,7 @@ const OWN_PATHS: &[(&str, &str)] = &[
     ("/synod/v1/transaction/list", "/synod.v1.Transaction/List"),
 ];
 
-/// All paths that take JSON.
+/// Returns all paths that accept JSON.
 pub fn json_paths() -> impl Iterator<Item = &'static str> {
     PATHS.iter().chain(OWN_PATHS).map(|(path, _)| *path)
 }
@@ -130,9 +129,9 @@ pub fn json_paths() -> impl Iterator<Item = &'static str> {
 const JSON: &str = "application/json";
 const ETCD_PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
 
-/// All messages and services of the interface.
+/// Descriptors of all the API's messages and services.
 pub(crate) static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    // Compiled into this binary: it decodes, or no test passes.
+    // Compiled into this binary, so a decoding failure would fail every test.
     DescriptorPool::decode(DESCRIPTORS).expect("the descriptors of this build")
 });
 
@@ -147,17 +146,17 @@ fn method_of(path: &str) -> Option<(&'static str, MethodDescriptor)> {
     Some((grpc, method))
 }
 
-/// What a call through the gateway needs: what its method does.
+/// Returns the permission that a gateway path requires, which is that of its gRPC method.
 pub(crate) fn need(path: &str) -> Need {
     method_of(path).map_or(Need::Root, |(grpc, _)| need_of_method(grpc))
 }
 
-/// Whether the gateway has an answer for this path.
+/// Returns whether `path` belongs to the gateway.
 pub(crate) fn is_mine(path: &str) -> bool {
     path.starts_with("/synod/v1/") || ETCD_PREFIXES.iter().any(|p| path.starts_with(p))
 }
 
-/// Answers a JSON request.
+/// Handles a JSON request.
 pub(crate) async fn answer(site: &mut Site, request: synod_http::Request) -> Response<Body> {
     let path = request.uri().path().to_owned();
     let Some((grpc, method)) = method_of(&path) else {
@@ -170,7 +169,7 @@ pub(crate) async fn answer(site: &mut Site, request: synod_http::Request) -> Res
         let why = Status::new(Code::Unimplemented, "Method Not Allowed");
         return failure(&why, Some(StatusCode::METHOD_NOT_ALLOWED));
     }
-    // A JSON request is larger than the message that it becomes.
+    // JSON is larger than the equivalent protobuf.
     let most = site.door.config().request_bytes_max * 2 + (512 << 10);
     let (mut head, body) = request.into_parts();
     take_metadata(&mut head.headers);
@@ -190,8 +189,8 @@ pub(crate) async fn answer(site: &mut Site, request: synod_http::Request) -> Res
     }
 }
 
-/// `Grpc-Metadata-NAME` is how grpc-gateway's clients pass metadata: what a call looks for
-/// under its name is found there, a sequencer among it. (Two of a kind are refused.)
+/// Copies grpc-gateway's `Grpc-Metadata-NAME` headers, including a sequencer, to `NAME`. Duplicates
+/// are rejected later.
 fn take_metadata(headers: &mut HeaderMap) {
     let passed: Vec<(HeaderName, HeaderValue)> = headers
         .iter()
@@ -278,7 +277,7 @@ async fn call(
     Ok(respond(StatusCode::OK, JSON, text.map_err(error::of)??))
 }
 
-/// A range: a large one is turned into text where it was read.
+/// Handles a Range request. A large result is serialized on the thread that read it.
 async fn range(
     site: &Site,
     method: &MethodDescriptor,
@@ -296,15 +295,15 @@ async fn range(
     text.map(|text| respond(StatusCode::OK, JSON, text))
 }
 
-/// What a request to this path comes to: its messages, framed as gRPC has them. `None`: there is no
-/// such path, or this is nothing for it.
+/// Converts a JSON request to gRPC-framed messages. Returns `None` for an unknown path or invalid
+/// input.
 pub fn framed_of_json(path: &str, json: &[u8]) -> Option<BytesMut> {
     let (_, method) = method_of(path)?;
     parse(&method, json).ok().map(|(framed, _)| framed)
 }
 
-/// One JSON object (several for a method that takes a stream) as framed messages, and what
-/// the last of them asks for.
+/// Converts one JSON object (several for a streaming method) to framed messages. Also returns the
+/// subject of the last one.
 fn parse(method: &MethodDescriptor, json: &[u8]) -> Result<(BytesMut, Subject), Status> {
     let (mut out, mut asked) = (BytesMut::new(), Subject::default());
     let bad = |e: serde_json::Error| {
@@ -318,7 +317,7 @@ fn parse(method: &MethodDescriptor, json: &[u8]) -> Result<(BytesMut, Subject), 
             }
         })
     };
-    // etcd's gateway passes over fields that it does not know; ours names the mistake.
+    // etcd's gateway ignores unknown fields; Synod's own API rejects them.
     let own = method.parent_service().package_name().starts_with("synod.");
     let values = serde_json::Deserializer::from_slice(json).into_iter::<serde_json::Value>();
     let mut count = 0;
@@ -345,7 +344,7 @@ fn parse(method: &MethodDescriptor, json: &[u8]) -> Result<(BytesMut, Subject), 
     Ok((out, asked))
 }
 
-/// Which field does not fit, and what is expected there. What stands there is not repeated.
+/// Names the invalid field and its expected type, without echoing its value.
 fn misfit(message: &MessageDescriptor, value: &serde_json::Value, path: &str) -> Option<String> {
     let serde_json::Value::Object(fields) = value else {
         return Some(format!("{path}: an object is expected, in braces"));
@@ -377,8 +376,8 @@ fn misfit(message: &MessageDescriptor, value: &serde_json::Value, path: &str) ->
     })
 }
 
-/// Takes away what no field of the message is called. Only that: a name that an enum does not
-/// have is a mistake, or a comparison would become another.
+/// Removes unknown fields. Unknown enum values must remain errors, or a comparison would silently
+/// change its meaning.
 fn drop_unknown(message: &MessageDescriptor, value: &mut serde_json::Value) {
     let serde_json::Value::Object(fields) = value else { return };
     fields.retain(|name, value| {
@@ -399,7 +398,7 @@ fn drop_unknown(message: &MessageDescriptor, value: &mut serde_json::Value) {
     });
 }
 
-/// The key, name or path of a message, and its revision.
+/// Extracts a message's key, name or path, and its revision.
 fn asked_of(message: &DynamicMessage) -> Subject {
     let field = |name| message.get_field_by_name(name).map(Cow::into_owned);
     let text = |value| match value {
@@ -432,7 +431,7 @@ fn to_json(method: &MethodDescriptor, message: Bytes) -> Result<String, Status> 
     String::from_utf8(out).map_err(|e| internal(&e))
 }
 
-/// A stream of messages as lines.
+/// Converts a message stream to newline-delimited JSON.
 fn stream_json(method: MethodDescriptor, mut body: Counted<tonic::body::Body>) -> Response<Body> {
     let (tx, rx) = tokio::sync::mpsc::channel::<Result<Bytes, Status>>(4);
     crate::access::spawn(async move {

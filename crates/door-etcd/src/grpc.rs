@@ -1,8 +1,7 @@
-//! gRPC on a bare HTTP/2 request, for the calls that are made most: one message
-//! in, one message out, without the layers between.
+//! Minimal gRPC directly on HTTP/2, which bypasses tonic for the most frequent calls.
 //!
-//! Wire: a message is one byte of flags (bit 0: compressed), four bytes of
-//! length (big-endian), then protobuf; the status stands in the trailers.
+//! Wire format: one flag byte (bit 0: compressed), a four-byte big-endian length, then the protobuf
+//! message. The status is in the trailers.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue, Request, Response};
@@ -16,17 +15,17 @@ use std::task::{Context, Poll};
 use synod_http::{Arrival, Body, Unread};
 use tonic::{Code, Status};
 
-/// Whether this module can answer the request: compressed ones go elsewhere.
+/// Returns whether the request is uncompressed, which this module requires.
 pub(crate) fn is_plain<B>(request: &Request<B>) -> bool {
     request.headers().get("grpc-encoding").is_none_or(|e| e == "identity")
 }
 
-/// Whether a client asked to be refused rather than to wait for a leader.
+/// Returns whether the client wants an error instead of waiting for a leader.
 pub(crate) fn wants_leader(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|v| v == "true")
 }
 
-/// The one message of a call.
+/// Reads the single message of a unary call.
 pub(crate) async fn read_message<I: Message + Default>(
     body: Incoming,
     bytes_max: usize,
@@ -52,7 +51,7 @@ fn unread(why: Unread) -> Status {
     }
 }
 
-/// Collects a body, without a copy when it came in one piece.
+/// Collects a body, without copying if it arrives in one frame.
 async fn read_body(mut body: Incoming, bytes_max: usize) -> Result<Bytes, Status> {
     let mut first: Option<Bytes> = None;
     let mut all = BytesMut::new();
@@ -85,25 +84,25 @@ async fn next_frame(body: &mut Incoming) -> Option<Result<Frame<Bytes>, hyper::E
     std::future::poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await
 }
 
-/// A message with gRPC's five bytes before it.
+/// Encodes a message with gRPC's five-byte prefix.
 pub(crate) fn frame<O: Message>(message: O) -> Bytes {
     let length = message.encoded_len();
     let mut bytes = BytesMut::with_capacity(length + 5);
     bytes.put_u8(0);
     bytes.put_u32(length as u32);
-    // Only a full buffer can fail, and this one was sized for the message.
+    // Cannot fail: the buffer is sized for the message.
     let _ = message.encode(&mut bytes);
     bytes.freeze()
 }
 
-/// An answer of one [`frame`].
+/// Builds a successful response from one [`frame`].
 pub(crate) fn ok(message: Bytes) -> Response<Body> {
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
     response(Body::Whole(Some(message), Some(trailers)), None)
 }
 
-/// An answer that is a status alone.
+/// Builds a trailers-only response.
 pub(crate) fn refused(status: &Status) -> Response<Body> {
     let mut headers = HeaderMap::new();
     if status.add_header(&mut headers).is_err() {
@@ -122,7 +121,7 @@ fn response(body: Body, status: Option<HeaderMap>) -> Response<Body> {
     response
 }
 
-/// Messages of a stream, read one after another.
+/// A reader for the messages of a request stream.
 pub(crate) struct MessageReader {
     body: Incoming,
     buffer: BytesMut,
@@ -134,7 +133,7 @@ impl MessageReader {
         MessageReader { body, buffer: BytesMut::new(), bytes_max }
     }
 
-    /// The next message; `None` at the end of the stream.
+    /// Returns the next message, or `None` at the end of the stream.
     pub async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
         loop {
             if let Some(bytes) = self.split()? {
@@ -159,7 +158,7 @@ impl MessageReader {
     }
 }
 
-/// Takes one whole message off the front.
+/// Splits one complete message off the buffer.
 fn split_message(b: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>, Status> {
     if b.len() < 5 {
         return Ok(None);
@@ -180,7 +179,7 @@ fn split_message(b: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>, St
     Ok(Some(b.split_to(length).freeze()))
 }
 
-/// All messages of a body that is there, without what is not whole at its end.
+/// Decodes all messages in a buffer, ignoring an incomplete one at the end.
 pub fn split_messages<M: Message + Default>(mut b: BytesMut) -> Result<Vec<M>, Status> {
     let mut all = Vec::new();
     while let Some(bytes) = split_message(&mut b, usize::MAX)? {
@@ -195,15 +194,15 @@ pub fn split_messages<M: Message + Default>(mut b: BytesMut) -> Result<Vec<M>, S
 pub(crate) struct StreamBody {
     messages: Option<tokio::sync::mpsc::Receiver<Result<Bytes, Status>>>,
     trailers: Option<HeaderMap>,
-    /// Whether each message has gRPC's five bytes before it.
+    /// Whether to add gRPC's five-byte prefix to each message.
     framed: bool,
 }
 
-/// Messages joined into one frame of HTTP/2.
+/// Size up to which messages are batched into one body frame.
 const FRAME_BYTES: usize = 64 << 10;
 
 impl StreamBody {
-    /// The messages as they are, without frames and trailers (for JSON).
+    /// Creates a body without gRPC framing or trailers, for JSON.
     pub fn plain(messages: tokio::sync::mpsc::Receiver<Result<Bytes, Status>>) -> StreamBody {
         StreamBody { messages: Some(messages), trailers: None, framed: false }
     }
@@ -253,17 +252,17 @@ impl http_body::Body for StreamBody {
     }
 }
 
-/// A stream of answers that are made one after another, by whoever reads them: no
-/// task, and no room beside what makes the next one.
+/// A response stream whose messages are produced as the body is polled. It needs no task and no
+/// buffer.
 pub(crate) struct AnswersBody(Option<Answers>);
 
-/// What makes the next answer, encoded, and then the one after it; `None`: the end.
+/// A future for the next encoded response and the rest of the stream; `None` ends the stream.
 pub(crate) struct Answers(Pin<Box<dyn Future<Output = Option<NextAnswer>> + Send>>);
 
 type NextAnswer = (Result<Bytes, Status>, Answers);
 
 impl Answers {
-    /// Those of a future that gives the first, and what makes the others.
+    /// Wraps a future that yields the first response and the rest of the stream.
     pub fn from(next: impl Future<Output = Option<NextAnswer>> + Send + 'static) -> Answers {
         Answers(Box::pin(next))
     }
@@ -303,13 +302,13 @@ impl http_body::Body for AnswersBody {
 }
 
 impl AnswersBody {
-    /// A body of these answers.
+    /// Wraps a response stream as a body.
     pub fn new(answers: Answers) -> AnswersBody {
         AnswersBody(Some(answers))
     }
 }
 
-/// A response that streams what comes through the channel.
+/// Builds a response that streams the channel's messages.
 pub(crate) fn streaming(
     messages: tokio::sync::mpsc::Receiver<Result<Bytes, Status>>,
 ) -> Response<StreamBody> {

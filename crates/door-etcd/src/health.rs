@@ -1,5 +1,5 @@
-//! gRPC's standard health check: as in etcd, a member serves with a leader or without. Supervisors
-//! restart what does not, and that brings no quorum back.
+//! The standard gRPC health check. As in etcd, a member reports serving even without a leader:
+//! supervisors restart unhealthy members, which would not restore a quorum.
 
 use crate::etcd::Etcd;
 use crate::gateway::POOL;
@@ -10,7 +10,7 @@ use synod_etcd_proto::healthpb::{HealthCheckRequest, HealthCheckResponse};
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
 
-/// The server as a whole, or one of its services.
+/// Returns whether `service` is a known service, or empty for the whole server.
 fn is_known(service: &str) -> bool {
     service.is_empty() || POOL.get_service_by_name(service).is_some()
 }

@@ -1,5 +1,5 @@
-//! The calls that are made most, which run on the bare stream. Each has a future of its own size: one for
-//! any of them would take longer to fill than a put takes to decode.
+//! The fast path for the most frequent calls, which bypasses tonic. Each call has its own future
+//! type, because initializing one large enough for all would take longer than decoding a put.
 
 use crate::access::{Asker, Method, asked_by};
 use crate::coord::{check_fence, shown_by};
@@ -13,7 +13,7 @@ use synod_http::{Answer, Request, Subject};
 use synod_services::Credentials;
 use tonic::{Code, Status};
 
-/// In the order of [`HOT_PATHS`].
+/// A fast-path call, in the order of [`HOT_PATHS`].
 #[derive(Clone, Copy)]
 pub(crate) enum Hot {
     Range,
@@ -22,7 +22,7 @@ pub(crate) enum Hot {
     Txn,
 }
 
-/// Their paths, for the metrics.
+/// gRPC paths of the fast-path calls, for metrics.
 pub(crate) const HOT_PATHS: [&str; 4] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.KV/Put",
@@ -35,7 +35,7 @@ fn about(key: &Bytes) -> Subject {
 }
 
 impl Hot {
-    /// The one that a request is, if it can be answered here.
+    /// Identifies a request that the fast path can handle.
     pub fn of(request: &Request) -> Option<Hot> {
         let call = match request.uri().path().strip_prefix("/etcdserverpb.KV/")? {
             "Range" => Hot::Range,
@@ -73,7 +73,7 @@ impl Hot {
         }
     }
 
-    /// What its sender shows, unless the headers alone refuse it.
+    /// Validates the headers and extracts the caller's credentials.
     fn admit(self, door: &Etcd, headers: &HeaderMap) -> Result<Credentials, Status> {
         if grpc::wants_leader(headers) && door.handle().leader().is_none() {
             return Err(error::no_leader());
@@ -82,7 +82,8 @@ impl Hot {
         shown_by(headers)
     }
 
-    /// `call` answers a message with a [`grpc::frame`]; `subject` tells what that is about.
+    /// Runs a call. `call` turns the request into a response [`grpc::frame`]; `subject` extracts
+    /// its key for diagnostics.
     fn run<M, F>(
         self,
         (door, asker, request): (&Etcd, Asker, Request),

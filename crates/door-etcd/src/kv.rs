@@ -1,4 +1,4 @@
-//! The keyspace's calls.
+//! etcd's KV calls.
 
 use crate::access::permit_txn;
 use crate::etcd::Etcd;
@@ -16,9 +16,9 @@ use synod_services::Credentials;
 use synod_services::access::shows_secrets;
 use tonic::Status;
 
-/// Between two looks whether a compaction has removed what it can.
+/// Polling interval while waiting for a physical compaction.
 const SWEPT_AGAIN: Duration = Duration::from_millis(20);
-/// An answer of so many bytes is better read in pages.
+/// Response size from which a range read should have been paginated.
 const LARGE_BYTES: usize = 4 << 20;
 
 impl Etcd {
@@ -26,8 +26,8 @@ impl Etcd {
         self.range_as(r, |response| response).await
     }
 
-    /// A range, made into what is wanted of it where it was read: a long one must not hold up
-    /// the threads that serve connections, and neither must its encoding.
+    /// Reads a range and applies `make` on the reading thread, so that neither a long read nor its
+    /// encoding blocks the connection threads.
     pub(crate) async fn range_as<T: Send + 'static>(
         &self,
         r: pb::RangeRequest,
@@ -37,7 +37,7 @@ impl Etcd {
             return Err(error::key_not_provided());
         }
         let serializable = r.serializable;
-        // Synod's own commands read its own keys: a user cannot change how.
+        // Do not flag reads of Synod's own keys: users cannot change how its commands read them.
         let is_whole = r.limit == 0 && !r.range_end.is_empty() && !r.key.starts_with(b"synod/");
         let whole = is_whole.then(|| r.key.clone());
         let request = convert::range(r)?;
@@ -63,7 +63,7 @@ impl Etcd {
                 cell.until_readable(|p| p.bars_reading(range)).await.map_err(error::of)?
             }
         };
-        // What was known before the others were asked may have been old.
+        // The cell map used before the read barrier may have been stale.
         if published.cells().lies(&request.range) != Lies::In(FIRST_CELL) {
             return Err(error::given_away());
         }
@@ -80,8 +80,8 @@ impl Etcd {
         self.handle().published().lease_times(id).is_ok_and(|found| found.is_some())
     }
 
-    /// Tells whoever would bind a key of another cell to a lease of this one what is wrong. What neither
-    /// knows here the other cell decides.
+    /// Explains the error of attaching another cell's key to a lease of this cell. Leases unknown
+    /// to both are left for the other cell to decide.
     fn check_leases(&self, other: Option<&Etcd>, leases: &[i64]) -> Result<(), Status> {
         let Some(other) = other else { return Ok(()) };
         let wrong =
@@ -89,7 +89,7 @@ impl Etcd {
         wrong.map_or(Ok(()), |id| Err(error::lease_of_main(*id)))
     }
 
-    /// Does an operation of a client's.
+    /// Applies a client's write.
     async fn write(
         &self,
         op: Op,
@@ -126,7 +126,7 @@ impl Etcd {
         self.delete_range_as(r, shown, |response| response).await
     }
 
-    /// A deletion, made into what is wanted of it as [`Etcd::range_as`] does.
+    /// Deletes a range and applies `make`, like [`Etcd::range_as`].
     pub(crate) async fn delete_range_as<T: Send + 'static>(
         &self,
         r: pb::DeleteRangeRequest,
@@ -161,7 +161,7 @@ impl Etcd {
         self.txn_as(r, shown, |response| response).await
     }
 
-    /// A transaction, made into what is wanted of it as [`Etcd::range_as`] does.
+    /// Runs a transaction and applies `make`, like [`Etcd::range_as`].
     pub(crate) async fn txn_as<T: Send + 'static>(
         &self,
         r: pb::TxnRequest,
@@ -192,7 +192,7 @@ impl Etcd {
         }
     }
 
-    /// Refuses a transaction that would read too much of a cell.
+    /// Rejects a transaction that would read too much from a cell.
     pub(crate) async fn check_read_budget(
         &self,
         cell: &Handle,
@@ -201,14 +201,14 @@ impl Etcd {
         if !txn.needs_read_budget() {
             return Ok(());
         }
-        // The refusal reveals something about the size of the keys.
+        // Authorize first, because a rejection leaks information about the data's size.
         let users = self.users();
         if users.enabled {
             permit_txn(&users, txn).map_err(error::of)?;
         }
         let (published, txn) = (cell.published(), txn.clone());
         let estimate = move || published.reads_within(&txn, TXN_READ_BYTES_MAX);
-        // Boxed, so that the futures of other transactions need no room for it.
+        // Boxed to keep the futures of other transactions small.
         let fits = Box::pin(self.keyspace().beside(estimate)).await.map_err(error::of)?;
         if fits.map_err(error::of)? {
             return Ok(());
@@ -220,7 +220,7 @@ impl Etcd {
         )))
     }
 
-    /// Nothing is agreed on for a transaction that only reads.
+    /// Runs a read-only transaction without proposing it.
     async fn read_txn<T: Send + 'static>(
         &self,
         txn: TxnRequest,
@@ -238,7 +238,7 @@ impl Etcd {
             permit_txn(&users, &txn).map_err(error::of)?;
         }
         let header = self.header(published.revision(), self.handle().term());
-        // Its ranges may be large.
+        // The ranges may be large.
         let read = cell.beside(move || {
             let read = published.read_txn(&txn);
             read.map(|result| result.map(|result| make(convert::txn_response(result, &header))))
@@ -258,14 +258,14 @@ impl Etcd {
     }
 }
 
-/// Whether a transaction holds ranges only, and all of them take what the member has.
+/// Returns whether a transaction consists only of serializable range reads.
 fn only_serializable(r: &pb::TxnRequest) -> bool {
     r.success.iter().chain(&r.failure).all(|op| {
         matches!(&op.request, Some(pb::request_op::Request::RequestRange(r)) if r.serializable)
     })
 }
 
-/// How many pairs, and their bytes.
+/// Returns the number of pairs and their total bytes.
 fn size(kvs: &[KeyValue]) -> (usize, usize) {
     (kvs.len(), kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum())
 }

@@ -1,4 +1,4 @@
-//! Leases, as etcd's clients use them.
+//! etcd's Lease service.
 
 use crate::etcd::Etcd;
 use crate::{convert, error};
@@ -9,11 +9,11 @@ use synod_etcd_proto::etcdserverpb::lease_server::Lease;
 use synod_services::lease::{self, Granted};
 use tonic::{Request, Response, Status, Streaming};
 
-/// The least time to live that etcd grants at its default timings, seconds.
+/// Minimum TTL in seconds that etcd grants with its default timings.
 const ETCD_TTL_MIN: i64 = 2;
 
-/// Renewals of one stream that wait for their answers at a time: clients with many leases send
-/// them without waiting, and one commit serves all of them.
+/// Maximum in-flight renewals per stream. Clients with many leases pipeline them, and one commit
+/// covers them all.
 pub(crate) const RENEWALS_OPEN: usize = 1_024;
 
 #[tonic::async_trait]
@@ -55,7 +55,8 @@ impl Lease for Etcd {
                 if wants_leader && door.has_lost_leader() {
                     return Err(error::no_leader());
                 }
-                // Taken before the renewal, so that it never claims more than was seen.
+                // Take the header before renewing, so that it never claims a later revision than
+                // was seen.
                 let header = Some(door.header_now());
                 let ttl = lease::renew(door.keyspace(), id).await.map_err(error::of)?;
                 if ttl <= 0 {

@@ -1,18 +1,18 @@
-//! etcd's v3 gRPC interface, its JSON gateway and its health and metrics pages, and Synod's own
-//! gRPC interface ([`coord`]), in front of one member.
+//! One member's etcd v3 gRPC API, JSON gateway, health and metrics pages, and Synod's own gRPC API
+//! ([`coord`]).
 //!
-//! **Why a crate**: only here is gRPC known on the server's side.
+//! **Why a crate**: this is the only server-side crate that knows gRPC.
 //!
-//! **How a call runs**: the hot calls of KV, watches and the renewals of sessions are
-//! decoded by hand on the HTTP/2 stream (`grpc`); all others go through tonic's
-//! services; both end in the same functions. A write becomes a [`synod_mvcc::Command`] and is answered
-//! when this member has applied it; a linearizable read waits for a barrier and
-//! then reads what this member has published.
+//! **How a call runs**: hot KV calls, watches and session renewals are decoded directly from the
+//! HTTP/2 stream (`grpc`). All other calls go through tonic, and both paths reach the same
+//! functions. A write becomes a [`synod_mvcc::Command`] and is answered once this member has
+//! applied it. A linearizable read waits for a read barrier and then reads this member's published
+//! state.
 //!
 //! **Invariants**
-//! - Any member serves any request; whether it leads is not asked here.
-//! - Errors that clients match on carry etcd's words (`error`).
-//! - What one client can make the door hold is bounded.
+//! - Any member serves any request, whether or not it is the leader.
+//! - Errors that clients match on use etcd's messages (`error`).
+//! - The memory that one client can tie up is bounded.
 //!
 //! **Must not know**: journal, store, the other APIs.
 

@@ -1,4 +1,4 @@
-//! Looking after a cluster: status, alarms, hashes, snapshots, leadership.
+//! etcd's Maintenance service: status, alarms, hashes, snapshots and leadership transfer.
 
 use crate::etcd::{ETCD_VERSION, Etcd};
 use crate::{backup, error};
@@ -16,23 +16,23 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-/// Snapshots that are saved from a member at once: each keeps a thread.
+/// Maximum concurrent snapshots per member. Each occupies a thread.
 const SNAPSHOTS_MAX: usize = 8;
 static SNAPSHOTS: Semaphore = Semaphore::const_new(SNAPSHOTS_MAX);
-/// Pieces that wait for the connection.
+/// Snapshot chunks buffered for the connection.
 const PIECES_WAITING: usize = 64;
-/// After so long without taking one, a client is given up.
+/// Timeout for a client to accept a chunk.
 const PIECE_WITHIN: Duration = Duration::from_secs(30);
 const SEND_AGAIN: Duration = Duration::from_millis(5);
 
 impl Etcd {
-    /// Bytes that the state takes: on disk, but no fewer than those in use. What was written
-    /// last is only in memory yet, and tables on disk are packed.
+    /// Returns the database size on disk, but at least `in_use`: recent writes are only in memory,
+    /// and tables on disk are compressed.
     pub(crate) fn db_size(&self, in_use: u64) -> u64 {
         self.handle().disk_bytes().max(in_use)
     }
 
-    /// What is wrong with the cluster, in etcd's words.
+    /// Returns the active alarms in etcd's format.
     pub(crate) fn alarm_words(&self) -> Vec<String> {
         let published = self.handle().published();
         let words = published.alarms().iter();
@@ -49,7 +49,7 @@ impl Etcd {
     }
 }
 
-/// etcd's word for it.
+/// Returns etcd's name for an alarm.
 pub(crate) fn alarm_word(kind: AlarmKind) -> &'static str {
     match kind {
         AlarmKind::NoSpace => "NOSPACE",
@@ -64,7 +64,7 @@ fn alarm_type(kind: AlarmKind) -> pb::AlarmType {
     }
 }
 
-/// Hands a piece on; `None`: the client takes none any more.
+/// Sends a chunk. Returns `None` if the client has disconnected or timed out.
 fn sent(
     tx: &mpsc::Sender<Result<pb::SnapshotResponse, Status>>,
     piece: pb::SnapshotResponse,
@@ -80,7 +80,7 @@ fn sent(
     }
 }
 
-/// A version is `major.minor` or `major.minor.patch`.
+/// Checks that a version is `major.minor` or `major.minor.patch`.
 fn check_version(version: &str) -> Result<(), Status> {
     let parts: Vec<&str> = version.split('.').collect();
     let numbers = parts.iter().all(|p| p.parse::<u64>().is_ok());
@@ -114,7 +114,7 @@ impl Maintenance for Etcd {
                 return Ok(Response::new(pb::AlarmResponse { header, alarms: Vec::new() }));
             }
         };
-        // What was not raised is not among the alarms that were cleared.
+        // Report an alarm as cleared only if it was raised.
         let was_raised = self.handle().published().alarms().contains(&(member, kind));
         let (_, header) = self.run(Command::Alarm { raise, member, kind }).await?;
         let alarm = pb::AlarmMember { member_id: member.0, alarm: alarm_type(kind).into() };
@@ -128,7 +128,7 @@ impl Maintenance for Etcd {
     ) -> Result<Response<pb::StatusResponse>, Status> {
         let handle = self.handle();
         let (status, published) = (handle.status(), handle.published());
-        // JSON leaves a 0 out, and scripts divide by it.
+        // JSON omits a 0, and scripts divide by this value.
         let in_use = published.logical_size().max(1);
         let mut errors = self.alarm_words();
         if handle.leader().is_none() {
@@ -151,7 +151,7 @@ impl Maintenance for Etcd {
         }))
     }
 
-    /// Space is reclaimed all the time, beside the writers: nothing is left to do.
+    /// Does nothing, because space is reclaimed continuously in the background.
     async fn defragment(
         &self,
         _: Request<pb::DefragmentRequest>,
@@ -178,7 +178,7 @@ impl Maintenance for Etcd {
         let published = self.handle().published();
         let header = self.header(published.revision(), self.handle().term());
         let hash_revision = if revision <= 0 { published.revision() } else { revision };
-        // etcd's word for "never".
+        // etcd reports -1 for "never compacted".
         let compact_revision = Some(published.compacted()).filter(|at| *at > 0).unwrap_or(-1);
         let hash = self.keyspace().beside(move || backup::hash(&published, hash_revision)).await;
         let hash = hash.and_then(|hash| hash).map_err(error::of)?;
@@ -198,7 +198,7 @@ impl Maintenance for Etcd {
             ))
         })?;
         audit::snapshot();
-        // Synod's own commands are Rust programs. All others expect what etcd gives.
+        // Synod's own commands use tonic. All other clients expect etcd's format.
         let agent = request.metadata().get("user-agent").and_then(|agent| agent.to_str().ok());
         let as_etcd = agent.is_some_and(|agent| !agent.starts_with("tonic/"));
         let (cell, (tx, rx)) = (self.keyspace().clone(), mpsc::channel(PIECES_WAITING));
@@ -207,7 +207,7 @@ impl Maintenance for Etcd {
                 let version = ETCD_VERSION.into();
                 let piece =
                     pb::SnapshotResponse { header: None, remaining_bytes: left, blob, version };
-                // The client is gone, or takes nothing.
+                // Fails if the client has disconnected or stalled.
                 sent(&tx, piece).ok_or_else(|| RequestError::Stopped.into())
             };
             let done = match as_etcd {
@@ -239,7 +239,7 @@ impl Maintenance for Etcd {
         Ok(Response::new(pb::MoveLeaderResponse::default()))
     }
 
-    /// There is one version of the format, so nothing to go down to.
+    /// Always fails: the format has only one version.
     async fn downgrade(
         &self,
         request: Request<pb::DowngradeRequest>,

@@ -1,5 +1,5 @@
-//! Counts of calls, by method and code, whichever way they run. Every call that
-//! begins ends once.
+//! Call metrics by method and status code, for all request paths. Every started call is counted as
+//! handled exactly once.
 
 use crate::access::{Asker, asker, at_once, from, who};
 use crate::gateway::POOL;
@@ -39,7 +39,7 @@ pub(crate) const CODE_NAMES: [&str; CODES] = [
     "Unauthenticated",
 ];
 
-/// Calls that wait for others by design: however long they take, they are not slow.
+/// Calls that block by design and are never reported as slow.
 const WAITING: [&str; 5] = [
     "/v3lockpb.Lock/Lock",
     "/v3electionpb.Election/Campaign",
@@ -48,14 +48,14 @@ const WAITING: [&str; 5] = [
     "/synod.v1.Service/Failover",
 ];
 
-/// Counts of one method.
+/// Metrics of one method.
 pub(crate) struct CallStat {
     /// `/SERVICE/METHOD`
     pub path: String,
     pub started: Counter,
     pub handled: [Counter; CODES],
     pub seconds: Histogram,
-    /// Judges whether calls are slow; `None`: they last as long as their client wants.
+    /// Slow-call detector; `None` for streams and blocking calls.
     slow: Option<Arc<Slow>>,
 }
 
@@ -71,27 +71,26 @@ impl CallStat {
     }
 }
 
-/// A gRPC method and its counts.
+/// A gRPC method and its metrics.
 pub(crate) struct Method {
-    /// Its labels: name, service and kind, as etcd's server has them.
+    /// Method, service and type labels, as in etcd.
     pub labels: String,
     pub stat: Arc<CallStat>,
 }
 
-/// Counts of all methods that there are; others, which a client may make up,
-/// are not counted.
+/// Metrics of all defined methods. Unknown methods, which clients can invent, are not counted.
 pub(crate) struct CallMetrics {
     hot: [Arc<CallStat>; HOT_PATHS.len()],
-    /// By path.
+    /// Keyed by path.
     pub all: BTreeMap<String, Method>,
-    /// Calls that took long.
+    /// Slow-call log.
     pub slow: Arc<Slow>,
-    /// Clients' connections and their bytes.
+    /// Client connection and byte counts.
     pub connections: Arc<Counts>,
 }
 
 impl CallMetrics {
-    /// None yet. Calls are slow from so many milliseconds on; 0: none is.
+    /// Creates empty metrics. `slow_ms` is the slow-call threshold; 0 disables it.
     pub fn new(slow_ms: u64) -> CallMetrics {
         let connections = Arc::<Counts>::default();
         let slow = Arc::new(Slow::from_ms(slow_ms, connections.demand().clone()));
@@ -118,11 +117,11 @@ impl CallMetrics {
     }
 }
 
-/// A call that has begun. Dropped before it ended, the client went away.
+/// A call in progress. Dropping it unfinished counts as a cancellation by the client.
 pub(crate) struct Started {
     stat: Option<Arc<CallStat>>,
     at: Instant,
-    /// What is told of it if it is slow; in a box, since streams keep this for long.
+    /// Details for the slow-call log. Boxed because streams hold this for long.
     about: Option<Box<About>>,
 }
 
@@ -133,12 +132,12 @@ struct About {
 }
 
 impl CallMetrics {
-    /// One of [`HOT_PATHS`].
+    /// Starts a call to one of [`HOT_PATHS`].
     pub fn start_hot(&self, number: usize) -> Started {
         Started::new(self.hot[number].clone())
     }
 
-    /// Any.
+    /// Starts a call to any method.
     pub fn start(&self, path: &str) -> Started {
         match self.all.get(path) {
             Some(method) => Started::new(method.stat.clone()),
@@ -153,7 +152,7 @@ impl Started {
         Started { stat: Some(stat), at: Instant::now(), about: None }
     }
 
-    /// The same, of the trace that the headers name, if they do.
+    /// Attaches the trace header, if present.
     pub fn traced(mut self, headers: &HeaderMap) -> Started {
         if let Some(trace) = headers.get(TRACE_HEADER) {
             self.about.get_or_insert_default().trace = Some(trace.clone());
@@ -161,18 +160,18 @@ impl Started {
         self
     }
 
-    /// The same, and what it asks for.
+    /// Attaches the request's subject.
     pub fn asking(mut self, asked: Subject) -> Started {
         self.about.get_or_insert_default().asked = asked;
         self
     }
 
-    /// It ended so.
+    /// Ends the call with `code`.
     pub fn handled(mut self, code: Code) {
         self.end(code, None);
     }
 
-    /// It ended so, and asked for this.
+    /// Ends the call with `code` and the request's subject.
     pub fn handled_asked(mut self, code: Code, asked: &Subject) {
         self.end(code, Some(asked));
     }
@@ -204,13 +203,13 @@ impl Drop for Started {
     }
 }
 
-/// A body that tells how its call ended.
+/// A response body that records its call's final status.
 pub(crate) struct Counted<B> {
     body: B,
     started: Option<Started>,
-    /// What is left of the call is done for the same one.
+    /// The caller on whose behalf the body is polled.
     asker: Asker,
-    /// When it ends by itself, if it has no end of its own.
+    /// Signal that ends an otherwise endless stream.
     until: Option<Until>,
 }
 
@@ -219,8 +218,8 @@ impl<B> Counted<B> {
         Counted { body, started: Some(started), asker: asker(), until: None }
     }
 
-    /// It ends once the clients of these connections have to go elsewhere and nothing more is there for them.
-    /// A snapshot has an end of its own.
+    /// Ends the stream once clients must move to another member and no data is pending. Snapshots
+    /// run to completion.
     pub fn until_left(mut self, path: &str, connections: &Counts) -> Counted<B> {
         self.until = (path != SNAPSHOT).then(|| connections.left());
         self

@@ -1,4 +1,4 @@
-//! Pages for people, probes and monitoring.
+//! HTTP status pages, health probes and metrics.
 
 use crate::access::{Who, on_behalf};
 use crate::etcd::{ETCD_VERSION, Etcd};
@@ -12,7 +12,7 @@ use synod_http::{Request, Sources, only_reads};
 use synod_metrics::Format;
 use synod_mvcc::{AlarmKind, KeyRange, RangeRequest};
 
-/// A page: status, type, text.
+/// A response: status, content type and body.
 pub(crate) type Page = (StatusCode, &'static str, String);
 
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -26,7 +26,7 @@ const READY_CHECKS: [&str; 4] =
     ["data_corruption", "serializable_read", "linearizable_read", "non_learner"];
 
 impl Etcd {
-    /// The page at this path, if it is one of ours.
+    /// Serves the request if its path is one of these pages.
     pub(crate) async fn page(&self, request: &Request, sources: &Sources) -> Option<Page> {
         let (path, query) = (request.uri().path(), request.uri().query().unwrap_or(""));
         let known = matches!(
@@ -58,7 +58,7 @@ impl Etcd {
         })
     }
 
-    /// What this member, its APIs and those of `sources` show.
+    /// Renders the metrics of this member, its APIs and `sources`.
     fn metrics(&self, format: Format, sources: &Sources) -> Page {
         let mut page = synod_metrics::Page::new(format);
         crate::exposition::show(&mut page, self);
@@ -68,7 +68,7 @@ impl Etcd {
         (StatusCode::OK, kind, page.into_text())
     }
 
-    /// What the cell runs, and what this member thinks of its peers.
+    /// Returns the cell's consensus protocol and this member's view of its peers.
     fn cell(&self) -> serde_json::Value {
         let published = self.handle().published();
         let connected = self.handle().connected();
@@ -84,15 +84,15 @@ impl Etcd {
         serde_json::json!({ "protocol": self.handle().protocol().to_string(), "peers": peers })
     }
 
-    /// Decisions that this member saw, and when.
+    /// Returns the matching cell events that this member saw, with timestamps.
     fn decisions(&self, wanted: fn(&CellEvent) -> bool) -> Vec<(SystemTime, String)> {
         let events = self.handle().events();
         let wanted = events.iter().filter(|e| wanted(&e.event));
         wanted.map(|e| (e.at, e.event.to_string())).collect()
     }
 
-    /// Decisions and slow requests; with the id of one of these, it and what was decided
-    /// from its begin to its end.
+    /// Lists cell events and slow requests. Given a slow request's ID, lists only that request and
+    /// the events during it.
     fn events(&self, id: Option<&str>) -> Page {
         let mut slow = self.call_metrics().slow.recent();
         let mut events = self.decisions(|_| true);
@@ -137,7 +137,7 @@ impl Etcd {
         self.read_barrier(serializable).await?;
         let key = bytes::Bytes::from_static(b"health");
         let range = KeyRange { key, end: bytes::Bytes::new() };
-        // Whoever asks for a node's health needs no right to a key.
+        // Health checks need no permission on the key.
         let read = self.read(RangeRequest { range, ..RangeRequest::default() });
         on_behalf(Who::Member, read).await.map(drop)
     }
@@ -188,7 +188,7 @@ impl Etcd {
     }
 }
 
-/// Newest first, with their age.
+/// Formats events newest first, with their age.
 fn listed(mut events: Vec<(SystemTime, String)>) -> String {
     events.sort_by_key(|(at, _)| *at);
     let line = |(at, text): &(SystemTime, String)| {
@@ -198,7 +198,7 @@ fn listed(mut events: Vec<(SystemTime, String)>) -> String {
     events.iter().rev().map(line).collect()
 }
 
-/// The format of the metrics page that a client prefers: OpenMetrics if it says so.
+/// Negotiates the metrics format from the `Accept` header.
 pub(crate) fn format_wanted(headers: &HeaderMap) -> Format {
     let accept = headers.get_all(header::ACCEPT).iter().filter_map(|v| v.to_str().ok());
     let (mut open, mut text) = (0.0_f32, 0.0_f32);
@@ -239,7 +239,7 @@ fn versions() -> String {
     )
 }
 
-/// The values of a query's parameter.
+/// Returns the values of a query parameter.
 fn values<'a>(query: &'a str, name: &str) -> BTreeSet<&'a str> {
     query
         .split('&')
@@ -253,7 +253,7 @@ fn escape(text: &str) -> String {
     text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', " ")
 }
 
-/// What stands at a path that is nobody's.
+/// Returns the 404 page.
 pub(crate) fn not_found(path: &str) -> Page {
     let text = format!(
         "404 page not found: {path}\nThere are /v3/... and /synod/v1/... (JSON), /version, /health, /livez, /readyz \

@@ -1,4 +1,4 @@
-//! Which of etcd's calls and pages a request is for.
+//! Routes requests to etcd's RPCs and HTTP pages.
 
 use crate::access::{Asker, Method, asked_by};
 use crate::coord::check_fence;
@@ -20,33 +20,33 @@ use tonic::service::Routes;
 use tonic::{Code, Status};
 use tower_service::Service;
 
-/// Requests of one watch stream that wait for its task.
+/// Requests buffered per watch stream.
 const WATCH_REQUESTS: usize = 16;
-/// Answers that wait for the connection.
+/// Responses buffered per watch stream.
 const WATCH_ANSWERS: usize = 64;
-/// Largest request of a stream of renewals.
+/// Maximum size of a keep-alive request.
 const RENEWAL_BYTES: usize = 1 << 10;
 /// etcd's v2 API, whose clients take 404 for a key that does not exist.
 const V2_PATHS: [&str; 5] = ["/v2/keys", "/v2/members", "/v2/machines", "/v2/stats", "/v2/auth"];
 
-/// What answers etcd's calls, Synod's own and the pages about a node.
-/// `sources`: what the metrics page has of other APIs.
+/// Returns the API for etcd's RPCs, Synod's RPCs and the node's status pages. `sources` adds the
+/// metrics of other APIs.
 pub fn api(door: Etcd, sources: Sources) -> impl Api {
     Site { routes: services::routes(&door, &door, true), first: door.clone(), door, sources }
 }
 
-/// What answers at the addresses of another cell, once this node takes part in it.
+/// Returns the API for another cell's own ports, once this node is a member of that cell.
 pub fn api_of_cell(first: &Etcd, cell: u32) -> Option<impl Api + use<>> {
     let door = first.of_cell(cell).ok()?;
     let routes = services::routes(&door, first, true);
     Some(Site { routes, door, first: first.clone(), sources: Sources::default() })
 }
 
-/// The door with its services, as a connection uses them.
+/// The request router: a cell's handler and its tonic services.
 #[derive(Clone)]
 pub(crate) struct Site {
     pub door: Etcd,
-    /// That of the first cell, which knows the others.
+    /// Handler of the first cell, which holds the cell map.
     first: Etcd,
     pub routes: Routes,
     sources: Sources,
@@ -54,8 +54,8 @@ pub(crate) struct Site {
 
 impl Api for Site {
     fn answer(&self, request: Request, caller: Caller) -> Answer {
-        // In a box, which goes when the answer begins: a stream that lasts would keep
-        // room for the largest of all calls otherwise.
+        // Box the future so that it is freed when the response starts. A long-lived stream would
+        // otherwise retain memory for the largest call.
         let asker = Asker::new(caller.who, Some(caller.address.ip()));
         let names_cell = request.headers().contains_key(CELL_HEADER);
         if !names_cell && let Some(call) = Hot::of(&request) {
@@ -75,7 +75,7 @@ impl Api for Site {
     }
 }
 
-/// A refusal, in the words of who asks.
+/// Formats an error as JSON or gRPC, to match the request.
 fn refused(request: &Request, status: &Status) -> Response<Body> {
     match gateway::is_mine(request.uri().path()) {
         true => gateway::failure(status, None),
@@ -84,7 +84,7 @@ fn refused(request: &Request, status: &Status) -> Response<Body> {
 }
 
 impl Site {
-    /// Answers as at addresses of the cell that the request names.
+    /// Handles a request as if it had arrived on the port of the cell named in its header.
     async fn in_named_cell(self, request: Request) -> Response<Body> {
         let name = request.headers().get(CELL_HEADER).map(|name| name.as_bytes());
         let name = String::from_utf8_lossy(name.unwrap_or_default());
@@ -95,7 +95,7 @@ impl Site {
         });
         match door {
             Ok(door) => {
-                // What describes the interface is at the cluster's addresses.
+                // Reflection is only served without the cell header.
                 let routes = services::routes(&door, &self.first, false);
                 Site { routes, door, ..self }.respond(request).await
             }
@@ -121,7 +121,7 @@ impl Site {
         self.answer_http(request, path).await
     }
 
-    /// What is no gRPC.
+    /// Handles non-gRPC requests.
     async fn answer_http(mut self, request: Request, path: String) -> Response<Body> {
         if gateway::is_mine(&path) {
             return gateway::answer(&mut self, request).await;
@@ -135,7 +135,7 @@ impl Site {
         respond(code, kind, text)
     }
 
-    /// A learner answers what concerns itself, and serializable reads.
+    /// Rejects calls on a learner, except serializable reads and calls about the member itself.
     pub fn check_learner(&self, path: &str) -> Result<(), Status> {
         let own = ["Maintenance/Status", "Maintenance/Snapshot", "KV/Range", "KV/RangeStream"];
         let answers = match path.strip_prefix("/etcdserverpb.") {
@@ -144,8 +144,8 @@ impl Site {
         };
         match self.door.refuse_on_learner() {
             Err(_) if answers => Ok(()),
-            // etcd's code would mean something else in Synod's own calls: of a lock that is released, that
-            // it is held no more.
+            // etcd's code means something else in Synod's API: on a lock release, that the lock was
+            // lost.
             Err(refused) if path.starts_with("/synod.") => {
                 Err(Status::unavailable(refused.message()))
             }
@@ -168,7 +168,7 @@ impl Site {
             Ok(response) => response,
             Err(never) => match never {},
         };
-        // A status in the headers is an answer without a body.
+        // A status in the headers means a trailers-only response.
         if let Some(status) = Status::from_header_map(response.headers()) {
             started.handled(status.code());
             return response.map(Body::stream);
@@ -204,8 +204,8 @@ impl Site {
         grpc::streaming(answers)
     }
 
-    /// A watch whose requests are all there (from the JSON gateway); it lasts
-    /// until the client goes.
+    /// Starts a watch stream from the JSON gateway's complete list of requests. It runs until the
+    /// client disconnects.
     pub fn watch_messages(
         &self,
         frames: BytesMut,
@@ -214,7 +214,7 @@ impl Site {
         let requests = grpc::split_messages::<pb::WatchRequest>(frames)?;
         let (tx, rx) = mpsc::channel(requests.len().max(1));
         for request in requests {
-            // Never full: it was made for all of them.
+            // Cannot fail: the channel is sized for all requests.
             let _ = tx.try_send(request);
         }
         let (out, answers) = mpsc::channel(WATCH_ANSWERS);

@@ -1,5 +1,4 @@
-//! tonic's services in front of the door's functions, for every call that does
-//! not run on the bare stream.
+//! tonic services for all calls outside the fast path.
 
 use crate::cluster::MembersOf;
 use crate::coord::shown_by;
@@ -32,8 +31,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
-/// All services that run through tonic. `door` is the cell's; what all cells share is `first`'s.
-/// To describe the interface itself takes longer than all else.
+/// Builds the tonic router. `door` handles this cell, and `first` handles cluster-wide services.
+/// `describes` adds reflection, which takes longer to build than all the rest.
 pub(crate) fn routes(door: &Etcd, first: &Etcd, describes: bool) -> Routes {
     let most = door.message_bytes_max();
     let (d, f) = (|| door.clone(), || first.clone());
@@ -63,16 +62,16 @@ fn describe(routes: Routes) -> Routes {
         let all = tonic_reflection::server::Builder::configure();
         all.register_encoded_file_descriptor_set(DESCRIPTORS)
     };
-    // Compiled into this binary: they decode, or no test passes.
+    // Compiled into this binary, so a decoding failure would fail every test.
     let newer = reflection().build_v1().expect("the descriptors of this build");
-    // Many tools ask by the older name only.
+    // Many tools support only `v1alpha`.
     let older = reflection().build_v1alpha().expect("the descriptors of this build");
     routes.add_service(newer).add_service(older)
 }
 
-/// Pairs read for one piece of a streamed range.
+/// Pairs read per chunk of a streamed range.
 const STREAM_PAIRS: i64 = 500;
-/// Bytes of one piece.
+/// Target chunk size in bytes.
 const STREAM_BYTES: usize = 1 << 20;
 
 #[tonic::async_trait]
@@ -101,7 +100,7 @@ impl Kv for Etcd {
             || r.max_create_revision != 0;
         let ascends = r.sort_order() != pb::range_request::SortOrder::Descend;
         if filtered || r.sort_target != 0 || !ascends {
-            // All must be seen before the first is known.
+            // Sorting and filtering need the whole range first.
             let pieces = Etcd::range_as(self, r, split).await?;
             let pieces = pieces
                 .into_iter()
@@ -163,7 +162,7 @@ impl Kv for Etcd {
 
 type Pieces = tokio::sync::mpsc::Sender<Result<pb::RangeStreamResponse, Status>>;
 
-/// Sends a range in pieces from one pinned view. What the client does not take is not read, and keeps no
+/// Streams a range in chunks from one pinned view. A slow client pauses the reads and holds no
 /// thread.
 async fn stream_range(
     door: &Etcd,
@@ -184,7 +183,7 @@ async fn stream_range(
         sent += result.kvs.len() as i64;
         let last = request.count_only || !result.more || sent >= wanted;
         if let Some(kv) = result.kvs.last() {
-            // Go on right behind the last key.
+            // Continue just after the last key.
             let mut next = kv.key.to_vec();
             next.push(0);
             piece.range.key = next.into();
@@ -208,7 +207,7 @@ async fn stream_range(
     }
 }
 
-/// Cuts a piece whose values are large.
+/// Splits a response into chunks of about [`STREAM_BYTES`].
 fn split(mut response: pb::RangeResponse) -> Vec<pb::RangeResponse> {
     let mut pieces = Vec::new();
     let mut kvs = Vec::new();

@@ -1,4 +1,4 @@
-//! Transactions over several cells.
+//! Transactions across cells.
 
 use crate::coord::shown_by;
 use crate::etcd::Etcd;

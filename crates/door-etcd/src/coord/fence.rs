@@ -1,4 +1,4 @@
-//! Writes that carry a sequencer: etcd's own calls, with one more header.
+//! Fenced writes: etcd's write RPCs with a sequencer in an extra header.
 
 use http::HeaderMap;
 use synod_coord::{JOBS_HEADER, Sequencer};
@@ -9,7 +9,7 @@ use tonic::Status;
 /// a sequencer.
 pub(crate) const FENCE_HEADER: &str = "synod-sequencer";
 
-/// The sequencer among a request's headers, if there is one.
+/// Parses the request's sequencer header, if any.
 pub(crate) fn fence_of(headers: &HeaderMap) -> Result<Option<Sequencer>, Status> {
     let mut values = headers.get_all(FENCE_HEADER).iter();
     let Some(value) = values.next() else { return Ok(None) };
@@ -19,12 +19,12 @@ pub(crate) fn fence_of(headers: &HeaderMap) -> Result<Option<Sequencer>, Status>
     parse(value.to_str().unwrap_or_default()).map(Some)
 }
 
-/// What a writing request shows of whoever sends it.
+/// Extracts a write request's credentials from its headers.
 pub(crate) fn shown_by(headers: &HeaderMap) -> Result<Credentials, Status> {
     Ok(Credentials { fence: fence_of(headers)?, jobs: headers.contains_key(JOBS_HEADER) })
 }
 
-/// Whether a call takes a sequencer. One that does not must not seem to check it.
+/// Rejects a sequencer on RPCs that do not check it, so that they cannot appear to be fenced.
 pub(crate) fn check_fence(headers: &HeaderMap, path: &str) -> Result<(), Status> {
     let fenced = ["Put", "DeleteRange", "Txn"];
     let takes = path.strip_prefix("/etcdserverpb.KV/").is_some_and(|call| fenced.contains(&call));
@@ -36,7 +36,7 @@ pub(crate) fn check_fence(headers: &HeaderMap, path: &str) -> Result<(), Status>
     )))
 }
 
-/// Reads a sequencer that a client sent.
+/// Parses a sequencer from a client.
 pub(crate) fn parse(text: &str) -> Result<Sequencer, Status> {
     text.parse().map_err(|e| Status::invalid_argument(format!("synod: {text:?} is {e}")))
 }

@@ -1,4 +1,4 @@
-//! Locks that can be proven to be held.
+//! The Lock service: locks with sequencers for fencing.
 
 use super::fence::parse;
 use crate::etcd::Etcd;

@@ -1,5 +1,5 @@
-//! Synod's own interface, `synod.v1`, on etcd's port: sessions, locks, elections,
-//! services, writes that are done only while a lock is held, and small files.
+//! Synod's own API, `synod.v1`, served on etcd's port: sessions, locks, elections, services, fenced
+//! writes and small files.
 
 mod election;
 mod fence;
@@ -19,7 +19,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// What one of its methods needs of whoever asks.
+/// Returns the permission that a `synod.v1` method requires.
 pub(crate) fn need_of_method(service: &str, method: &str) -> Need {
     match (service, method) {
         ("synod.v1.Transaction", "Run") | ("synod.v1.Cells", "List") => Need::User,
@@ -29,10 +29,10 @@ pub(crate) fn need_of_method(service: &str, method: &str) -> Need {
     }
 }
 
-/// What a stream of answers is to a client.
+/// A gRPC response stream.
 pub(crate) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Answers as they come, each made into a message.
+/// Maps a stream of results to gRPC messages.
 pub(crate) fn answers<T: Send + 'static, M: 'static>(
     all: synod_services::Answers<T>,
     message: impl Fn(T) -> M + Send + 'static,

@@ -1,4 +1,4 @@
-//! Resources of machines for programs that are no jobs.
+//! Machine resource grants for programs that do not run as jobs.
 
 use crate::etcd::Etcd;
 use crate::{convert, error};
@@ -8,7 +8,7 @@ use synod_schedule::{Amounts, Ask, Constraint, GpuNeed, GpuPart, Held, Needs, Te
 use synod_services::resource::{self, Acquire, Info};
 use tonic::{Request, Response, Status};
 
-/// The queue and the priority of those who name none.
+/// Default queue and priority.
 const QUEUE: &str = "default";
 const PRIORITY: u32 = 50;
 
@@ -40,7 +40,7 @@ fn asked(r: v1::ResourceAcquireRequest) -> Result<Acquire, Status> {
         },
         constraints: needs.constraints.into_iter().map(constraint).collect(),
         queue: if r.queue.is_empty() { QUEUE.into() } else { r.queue },
-        // What is too great is refused as such.
+        // Saturate, so that validation rejects the value as too large.
         priority: u8::try_from(priority).unwrap_or(u8::MAX),
         owner: r.owner,
         asked_ms: 0,

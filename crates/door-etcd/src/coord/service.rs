@@ -1,4 +1,4 @@
-//! The registry of services.
+//! The service registry.
 
 use crate::etcd::Etcd;
 use crate::{convert, error};

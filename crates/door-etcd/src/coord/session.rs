@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 type Renewal = Pin<Box<dyn Future<Output = Result<(i64, Renewed), Status>> + Send>>;
 
-/// Renews a session of the caller's; `known`: what its stream has learnt of it.
+/// Renews one of the caller's sessions. `known` is the stream's cached information about it.
 async fn renew(door: Etcd, session: i64, known: Option<Known>) -> Result<(i64, Renewed), Status> {
     let renewed = session::keep_alive(door.keyspace(), session, known).await.map_err(error::of)?;
     if renewed.ttl_s <= 0 {
@@ -32,11 +32,11 @@ fn answer((session, renewed): (i64, Renewed)) -> v1::SessionKeepAliveResponse {
     v1::SessionKeepAliveResponse { header: Some(convert::header(at)), session, ttl_s }
 }
 
-/// A stream of renewals: those that wait for their commit do so together, and are answered
-/// in the order in which they came.
+/// A keep-alive stream. Renewals wait for their commits concurrently and are answered in request
+/// order.
 struct KeepAlives {
     door: Etcd,
-    /// `None`: the client has sent all.
+    /// `None` once the client has finished sending.
     requests: Option<MessageReader>,
     known: BTreeMap<i64, Known>,
     open: FuturesOrdered<Renewal>,
@@ -89,8 +89,7 @@ impl KeepAlives {
 }
 
 impl Etcd {
-    /// The answers to a stream of renewals, on the bare connection: a stream that is
-    /// idle most of the time must cost little.
+    /// Serves a keep-alive stream without tonic, because mostly idle streams must be cheap.
     pub(crate) fn keep_alive_stream(self, requests: MessageReader) -> Answers {
         let (known, open) = (BTreeMap::new(), FuturesOrdered::new());
         KeepAlives { door: self, requests: Some(requests), known, open }.answers()

@@ -1,4 +1,4 @@
-//! The queues in which the events of all streams' watches wait, and how the hub fills them.
+//! Per-stream queues of watch events, and the sink through which the hub fills them.
 
 use crate::convert;
 use bytes::Bytes;
@@ -11,19 +11,19 @@ use synod_metrics::Gauge;
 use synod_mvcc::{Event, Follower, Revision, Sink, WatchKey};
 use tokio::sync::Notify;
 
-/// What hands a cell's revisions to the watches of all streams.
+/// The dispatcher of a cell's revisions to the watches of all streams.
 pub(crate) type Hub = synod_services::Hub<Arc<Queue>, Encoder>;
 
-/// What the hub knows of a watch.
+/// The hub's record of a watch.
 pub(crate) type Watcher = Follower<Arc<Queue>>;
 
-/// What waits for a stream's task.
+/// A message from the hub to a stream's task.
 pub(crate) enum Item {
     /// Events of one revision for one watch.
     Events { watch: WatchKey, revision: i64, events: Vec<Bytes> },
-    /// The watch left the hub: it has everything before this revision.
+    /// The watch fell behind and left the hub. It has all events before revision `next`.
     Behind { watch: WatchKey, next: i64 },
-    /// Everything up to this revision was handed over to every watch.
+    /// Every watch has been given all events up to this revision.
     Progress { revision: i64 },
 }
 
@@ -32,10 +32,10 @@ pub(crate) struct Queue {
     items: Mutex<Items>,
     pub notify: Notify,
     bytes_max: usize,
-    /// Events in the queues of all streams.
+    /// Events queued across all streams.
     pending: Arc<Gauge>,
     demand: Arc<Demand>,
-    /// Who is to read the stream.
+    /// Address of the stream's client.
     client: Option<IpAddr>,
 }
 
@@ -44,12 +44,12 @@ struct Items {
     queue: VecDeque<Item>,
     bytes: usize,
     events: i64,
-    /// It was full, and nothing was taken since.
+    /// Marks the client as a slow reader while the queue is full.
     deaf: Option<Deaf>,
 }
 
 impl Queue {
-    /// An empty one for so many bytes of events, which are counted in `pending`, too.
+    /// Creates a queue for up to `bytes_max` bytes of events, which also count toward `pending`.
     pub fn new(
         bytes_max: usize,
         pending: Arc<Gauge>,
@@ -64,7 +64,7 @@ impl Queue {
         self.items.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// False when it is full; notes without events always find room.
+    /// Enqueues an item, or returns `false` if the queue is full. Items without events always fit.
     pub fn push(&self, item: Item) -> bool {
         let (bytes, count) = match &item {
             Item::Events { events, .. } => {
@@ -88,7 +88,7 @@ impl Queue {
         true
     }
 
-    /// Everything that waits.
+    /// Takes all queued items.
     pub fn take(&self) -> VecDeque<Item> {
         let taken = std::mem::take(&mut *self.lock());
         self.pending.add(-taken.events);
@@ -98,16 +98,16 @@ impl Queue {
 
 impl Drop for Queue {
     fn drop(&mut self) {
-        // What a stream that ended has not taken is pending no more.
+        // Remove undelivered events from the pending gauge.
         self.take();
     }
 }
 
-/// Encodes events for the queues, each once for all who hear of it.
+/// Encodes each event once for all watches that receive it.
 #[derive(Default)]
 pub(crate) struct Encoder {
     revision: i64,
-    /// Of that revision's events: by themselves, and with the pair before.
+    /// Cached encodings of this revision's events, without and with `prev_kv`.
     events: Vec<[Option<Bytes>; 2]>,
 }
 

@@ -12,7 +12,8 @@ use synod_host::Handle;
 
 /// Election timeouts without a leader that a stream outlasts, as in etcd.
 const ELECTIONS: u64 = 3;
-/// The same with etcd's default timeout, which its clients are tuned for. Synod's is much shorter.
+/// Minimum grace period. It matches etcd's default election timeout, which clients are tuned for;
+/// Synod's is much shorter.
 const GRACE_MIN_MS: u64 = 3_000;
 const SAMPLE_MS: u64 = 250;
 
@@ -51,12 +52,12 @@ impl LeaderMonitor {
 }
 
 impl Etcd {
-    /// Whether this member has known no leader for longer than elections take.
+    /// Returns whether this member has had no leader for longer than the grace period.
     pub(crate) fn has_lost_leader(&self) -> bool {
         self.handle().leader().is_none() && self.leader_monitor().is_lost()
     }
 
-    /// Whether a call of this gRPC method that requires a leader is refused now.
+    /// Returns whether a call to this gRPC method that requires a leader must be rejected now.
     pub(crate) fn lacks_leader_for(&self, path: &str) -> bool {
         self.handle().leader().is_none() && (!is_stream(path) || self.leader_monitor().is_lost())
     }

@@ -1,13 +1,13 @@
-//! Watches. One hub for each cell follows the member's feed of revisions and
-//! hands each event to the streams whose watches it concerns ([`hub`]); each
-//! stream has a task that turns that into answers ([`stream`]).
+//! Watches. One hub per cell follows the member's revisions and dispatches each event to the
+//! streams with matching watches ([`hub`]). Each stream's task turns the events into responses
+//! ([`stream`]).
 //!
 //! **Invariants**
-//! - The events of a watch come in order of revision, none twice, none missing,
-//!   those of one revision together (unless fragments were asked for).
-//! - What waits for a stream is bounded: beyond it the watch leaves the hub and
-//!   reads history at its own pace, so it slows nobody.
-//! - A progress note at a revision follows every event at or below it.
+//! - A watch receives events in revision order, without duplicates or gaps. The events of one
+//!   revision arrive together, unless fragmentation was requested.
+//! - Each stream's queue is bounded. On overflow, the watch leaves the hub and reads history at its
+//!   own pace, so it slows no other watch.
+//! - A progress notification for a revision follows every event at or below that revision.
 
 pub(crate) mod hub;
 pub(crate) mod leader;

@@ -1,4 +1,4 @@
-//! One Watch stream: its watches, and the answers it sends.
+//! One Watch stream: its watches and responses.
 
 use super::hub::{Item, Queue, Watcher};
 use crate::etcd::Etcd;
@@ -15,21 +15,21 @@ use synod_mvcc::{Error, KeyRange, Right, WatchKey};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-/// Bytes of history read at once for a watch that is behind.
+/// Bytes of history read per step for a lagging watch.
 const HISTORY_BYTES: usize = 512 << 10;
-/// Bytes of events joined into one answer.
+/// Bytes of events batched into one response.
 const ANSWER_BYTES: usize = 512 << 10;
-/// Watches of one stream, and the bytes of their keys.
+/// Limits per stream on the number of watches and the total size of their keys.
 const WATCHES_MAX: usize = 100_000;
 const WATCHED_BYTES_MAX: usize = 32 << 20;
-/// How often a stream that wants a leader looks for one.
+/// Interval of leader checks for streams that require a leader.
 const LEADER_EVERY: Duration = Duration::from_millis(500);
 
-/// One answer, encoded, or the end of the stream.
+/// An encoded response, or the error that ends the stream.
 pub(crate) type Answer = Result<Bytes, Status>;
 
 struct Watch {
-    /// Of the cell where its keys lie.
+    /// Handler of the cell that owns the range.
     door: Etcd,
     key: WatchKey,
     range: KeyRange,
@@ -39,22 +39,22 @@ struct Watch {
     fragment: bool,
     progress: bool,
     last_sent: Instant,
-    /// Behind the hub: the first revision that it still needs.
+    /// Next revision needed, while the watch lags behind the hub.
     behind: Option<i64>,
 }
 
-/// The task of one stream. Ends when the client or the door goes.
+/// The task of one stream. It ends when the client disconnects or the server stops.
 pub(crate) struct WatchStream {
     door: Etcd,
     queue: Arc<Queue>,
     watches: BTreeMap<i64, Watch>,
     ids: BTreeMap<WatchKey, i64>,
-    /// Bytes of the ranges of all watches.
+    /// Total size of all watched range keys.
     watched_bytes: usize,
     next_id: i64,
     out: mpsc::Sender<Answer>,
     wants_leader: bool,
-    /// The revision of users at which the watches were allowed.
+    /// Auth revision at which the watches were last authorized.
     allowed_at: u64,
 }
 
@@ -125,13 +125,13 @@ impl WatchStream {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => self.create(create).await,
             Some(RequestUnion::CancelRequest(cancel)) => {
-                // What was queued before the cancellation goes out before it.
+                // Deliver queued events before the cancellation.
                 self.deliver().await?;
                 self.cancel(cancel.watch_id, 0, None).await
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 let keys: Vec<WatchKey> = self.watches.values().map(|w| w.key).collect();
-                // Over several cells there is no revision to tell.
+                // Watches in different cells have no common revision to report.
                 if self.all_in_one() {
                     let note = |revision| self.queue.push(Item::Progress { revision });
                     self.first_door().hub().progress(&keys, note);
@@ -142,7 +142,7 @@ impl WatchStream {
         }
     }
 
-    /// The door of the first watch; without any, the stream's.
+    /// Returns the handler of the first watch, or else that of the stream.
     fn first_door(&self) -> &Etcd {
         self.watches.values().next().map_or(&self.door, |watch| &watch.door)
     }
@@ -166,7 +166,7 @@ impl WatchStream {
 
     async fn create(&mut self, mut r: pb::WatchCreateRequest) -> Result<(), Gone> {
         if r.key.is_empty() {
-            // etcd: no key means from the first one.
+            // As in etcd, an empty key means the smallest key.
             r.key = Bytes::from_static(&[0]);
         }
         let bounded = !r.range_end.is_empty() && r.range_end[..] != [0];
@@ -244,13 +244,13 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Hands a watch to the hub, which may find it too far behind.
+    /// Tries to register a watch with the hub, which rejects it if it lags too far.
     fn try_join(&mut self, id: i64) {
         let Some(w) = self.watches.get_mut(&id) else { return };
         let Some(next) = w.behind else { return };
         if next <= w.door.handle().published().compacted() {
-            // Memory may still have it, or the pair before it, but the answer must not depend on
-            // that.
+            // The hub may still hold this revision or its previous values in memory, but the
+            // response must not depend on that.
             return;
         }
         let watcher = Watcher {
@@ -263,7 +263,7 @@ impl WatchStream {
         };
         match w.door.hub().join(w.key, watcher) {
             Ok(()) => w.behind = None,
-            // Items that were queued on the way are a part of what it has now.
+            // Items queued during the attempt count as delivered.
             Err(watcher) => w.behind = Some(watcher.next),
         }
     }
@@ -288,8 +288,8 @@ impl WatchStream {
         self.send(response).await
     }
 
-    /// Ends the watches whose keys lie in another cell now, or in several: who watches again is
-    /// told more.
+    /// Cancels watches whose range has moved to another cell or now spans several. Watching again
+    /// gives the client more detail.
     async fn leave_other_cells(&mut self) -> Result<(), Gone> {
         let mut gone = Vec::new();
         for (id, watch) in &self.watches {
@@ -307,7 +307,7 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Ends the watches that whoever asked may have no longer.
+    /// Cancels watches that the caller is no longer permitted to have.
     async fn leave_forbidden(&mut self) -> Result<(), Gone> {
         let revision = self.door.users().revision;
         if std::mem::replace(&mut self.allowed_at, revision) == revision {
@@ -321,7 +321,7 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Sends what the hub has queued, revisions of one watch joined.
+    /// Sends the queued items, batching consecutive revisions of the same watch.
     async fn deliver(&mut self) -> Result<(), Gone> {
         self.leave_forbidden().await?;
         let mut items = self.queue.take().into_iter().peekable();
@@ -369,8 +369,7 @@ impl WatchStream {
         let Some(watch) = self.watches.get_mut(&id) else { return Ok(()) };
         watch.last_sent = Instant::now();
         let most = if watch.fragment { self.door.config().request_bytes_max } else { usize::MAX };
-        // The revision of an answer is that up to which its events reach; the
-        // store may be further, which the next answer will tell.
+        // The header carries the revision of the last event. The store may be further ahead.
         let header = watch.door.header(revision, watch.door.handle().term());
         let mut from = 0;
         while from < events.len() {
@@ -387,9 +386,9 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Reads one chunk of history for each watch that is behind.
+    /// Reads one chunk of history for each lagging watch.
     async fn catch_up(&mut self) -> Result<(), Gone> {
-        // What was queued before it fell behind comes first.
+        // Events queued before a watch fell behind go first.
         self.deliver().await?;
         let ids: Vec<i64> =
             self.watches.iter().filter(|(_, w)| w.behind.is_some()).map(|(id, _)| *id).collect();
@@ -412,7 +411,7 @@ impl WatchStream {
                 Ok(Ok(Err(Error::Compacted))) => {
                     let door = self.watches.get(&id).map_or(&self.door, |watch| &watch.door);
                     let compacted = door.handle().published().compacted();
-                    // The compacted revision is the reason, as in etcd.
+                    // As in etcd, the compacted revision is the only reason given.
                     self.cancel(id, compacted, None).await?;
                 }
                 Ok(Ok(Err(e))) => {
@@ -444,7 +443,7 @@ impl WatchStream {
         for r in &history.revisions {
             revision = r.revision;
             let wanted = r.events.iter().filter(|e| !(if e.deleted { no_delete } else { no_put }));
-            // The pair before the compacted revision is gone.
+            // Previous values at the compacted revision are gone.
             let prev = prev && r.revision > compacted;
             events.extend(wanted.map(|e| Bytes::from(convert::event(e, prev).encode_to_vec())));
         }
@@ -454,7 +453,7 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Notes to watches that asked for them and had nothing for a while.
+    /// Sends progress notifications to idle watches that requested them.
     async fn tell_progress(&mut self, every: Duration) -> Result<(), Gone> {
         let idle: Vec<(i64, WatchKey, Etcd)> = self
             .watches
@@ -463,7 +462,8 @@ impl WatchStream {
             .map(|(id, w)| (*id, w.key, w.door.clone()))
             .collect();
         for (id, key, door) in idle {
-            // Read before what is queued is sent: it cannot pass an event.
+            // Read the revision before flushing the queue, so that the notification cannot overtake
+            // an event.
             let Some(revision) = door.hub().progress_of(key) else { continue };
             self.deliver().await?;
             let header = door.header(revision, door.handle().term());
@@ -475,7 +475,7 @@ impl WatchStream {
     }
 }
 
-/// A response with events that are encoded already.
+/// Builds a response from pre-encoded events.
 fn encode_answer(header: &pb::ResponseHeader, id: i64, fragment: bool, events: &[Bytes]) -> Bytes {
     const EVENTS_TAG: u64 = 11 << 3 | 2;
     let head =
@@ -483,7 +483,7 @@ fn encode_answer(header: &pb::ResponseHeader, id: i64, fragment: bool, events: &
     let size = |e: &Bytes| 1 + encoded_len_varint(e.len() as u64) + e.len();
     let total = head.encoded_len() + events.iter().map(size).sum::<usize>();
     let mut out = BytesMut::with_capacity(total);
-    // Only a full buffer can fail, and this one was sized for all.
+    // Cannot fail: the buffer is sized for the whole response.
     let _ = head.encode(&mut out);
     for event in events {
         encode_varint(EVENTS_TAG, &mut out);
