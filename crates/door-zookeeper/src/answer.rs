@@ -1,6 +1,6 @@
-//! What clients are answered.
+//! Encodes responses.
 //!
-//! **Invariant**: each function appends one whole message, with its length before it.
+//! **Invariant**: each message is appended whole, with its length prefix.
 
 use crate::ask::{Shape, code};
 use crate::jute::Put;
@@ -9,9 +9,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use synod_mvcc::{AclEntry, AuthId, ZnodeAnswer, ZnodeDone, ZnodeError, ZnodeStat};
 use synod_services::znode::Password;
 
-/// The number of a message that nobody has asked for.
+/// The xid of a watch notification.
 const EVENT: i32 = -1;
-/// The state in an event: the client is connected.
+/// The `SyncConnected` state in a watch event.
 const CONNECTED: i32 = 3;
 
 fn message(out: &mut BytesMut, fill: impl FnOnce(&mut BytesMut)) {
@@ -22,7 +22,7 @@ fn message(out: &mut BytesMut, fill: impl FnOnce(&mut BytesMut)) {
     out[at..at + 4].copy_from_slice(&length.to_be_bytes());
 }
 
-/// The answer to the first message; `None`: the session is over.
+/// Writes the connect response. `None` means that the session has expired.
 pub fn welcome(out: &mut BytesMut, session: Option<(i64, u32, Password)>, says_read_only: bool) {
     let (id, timeout_ms, password) = session.unwrap_or_default();
     message(out, |out| {
@@ -36,7 +36,7 @@ pub fn welcome(out: &mut BytesMut, session: Option<(i64, u32, Password)>, says_r
     });
 }
 
-/// An answer as of a revision, or an error.
+/// Writes a response header with `revision` as its zxid, and the body unless there is an error.
 pub fn reply(
     out: &mut BytesMut,
     (xid, revision, error): (i32, i64, i32),
@@ -52,7 +52,7 @@ pub fn reply(
     });
 }
 
-/// What a watch tells of a revision; -1: nobody knows which it was.
+/// Writes a watch event. A `revision` of -1 means unknown.
 pub fn event(out: &mut BytesMut, news: &News, revision: i64) {
     reply(out, (EVENT, revision, 0), |out| {
         out.put_i32(match news.change {
@@ -88,13 +88,13 @@ pub fn acl(out: &mut BytesMut, entries: &[AclEntry]) {
     }
 }
 
-/// By which names a client is known.
+/// Writes the client's identities for `whoAmI`.
 pub fn known(out: &mut BytesMut, ids: &[AuthId]) {
     out.put_i32(ids.len() as i32);
     for AuthId { scheme, id } in ids {
         let name = id.split(|b| *b == b':').next().unwrap_or_default();
         out.string(scheme);
-        // The colons of an address are its own.
+        // Only a digest is cut at its colon; an IPv6 address is not.
         out.string(if scheme == "digest" { name } else { id });
     }
 }
@@ -116,7 +116,7 @@ fn code_of(error: ZnodeError) -> i32 {
     }
 }
 
-/// That, unless it was never to be done.
+/// Returns an error's code, preferring that of an operation already known to be invalid.
 fn code_for(error: ZnodeError, shape: Shape) -> i32 {
     if let Shape::Never(code) = shape { code } else { code_of(error) }
 }
@@ -133,7 +133,7 @@ fn done(out: &mut BytesMut, done: &ZnodeDone, shape: Shape) {
     }
 }
 
-/// The number by which a multi's answer calls what was done.
+/// Returns the opcode of a result in a multi response.
 fn kind_of(done: &ZnodeDone, shape: Shape, checks: bool) -> i32 {
     match done {
         ZnodeDone::Created(..) if shape == Shape::PathAndStat => 15,
@@ -144,14 +144,14 @@ fn kind_of(done: &ZnodeDone, shape: Shape, checks: bool) -> i32 {
     }
 }
 
-/// Begins the answer to one operation of several.
+/// Writes the header of one result in a multi response.
 pub fn part(out: &mut BytesMut, kind: i32) {
     out.put_i32(kind);
     out.put_u8(0);
     out.put_i32(0);
 }
 
-/// The answer to one of several that was not done.
+/// Writes an error result in a multi response.
 pub fn failed_part(out: &mut BytesMut, error: i32) {
     out.put_i32(-1);
     out.put_u8(0);
@@ -159,15 +159,15 @@ pub fn failed_part(out: &mut BytesMut, error: i32) {
     out.put_i32(error);
 }
 
-/// The end of these answers.
+/// Writes the end marker of a multi response.
 pub fn last_part(out: &mut BytesMut) {
     out.put_i32(-1);
     out.put_u8(1);
     out.put_i32(-1);
 }
 
-/// The answer to a request that writes. `shapes`: what each operation answers, and whether it only
-/// checks.
+/// Writes the response to a write request. `shapes` gives each operation's response type and
+/// whether it is a check.
 pub fn written(
     out: &mut BytesMut,
     xid: i32,

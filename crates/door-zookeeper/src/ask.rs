@@ -1,6 +1,6 @@
-//! What clients ask: their messages, read and checked.
+//! Parses and validates requests.
 //!
-//! **Invariant**: a function of the bytes alone, which never panics.
+//! **Invariant**: parsing is a pure function of the bytes and never panics.
 
 use crate::budget::{Limit, MULTI_READS, MULTI_WRITES};
 use crate::jute::{Malformed, Reader};
@@ -8,22 +8,22 @@ use crate::watches::{Mode, Of};
 use bytes::Bytes;
 use synod_mvcc::{Acl, AclEntry, AuthId, NewZnode, ZNODE_PATH_MAX, ZnodeLife, ZnodeOp};
 
-/// How a connection begins.
+/// The connect request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hello {
-    /// The newest revision that the client has seen.
+    /// Latest zxid that the client has seen.
     pub seen: i64,
-    /// How long it wants to be silent, ms.
+    /// Requested session timeout in ms.
     pub timeout_ms: i32,
-    /// Its session; 0: it wants a new one.
+    /// Session to resume, or 0 for a new one.
     pub session: i64,
-    /// The proof that it is its own.
+    /// Session password.
     pub password: Bytes,
-    /// It says whether it would be content with reading. Old clients do not know the question.
+    /// Whether the request has the `readOnly` field, which old clients omit.
     pub says_read_only: bool,
 }
 
-/// Reads the first message of a connection.
+/// Parses the first message of a connection.
 pub fn hello(frame: Bytes) -> Result<Hello, Malformed> {
     let mut r = Reader(frame);
     let _version = r.int()?;
@@ -32,42 +32,42 @@ pub fn hello(frame: Bytes) -> Result<Hello, Malformed> {
     Ok(Hello { seen, timeout_ms, session, password, says_read_only: !r.0.is_empty() })
 }
 
-/// What is answered to an operation that writes.
+/// The response type of a write operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Shape {
     /// The path of a new node.
     Path,
-    /// That and its description.
+    /// The path and its `Stat`.
     PathAndStat,
-    /// The description.
+    /// The node's `Stat`.
     Stat,
-    /// Nothing.
+    /// An empty response.
     Nothing,
-    /// It can never be done, for this code.
+    /// The operation is invalid and fails with this code.
     Never(i32),
 }
 
-/// Those that a client has seen, and wants to go on with on a new connection.
+/// Watches that a client restores after reconnecting.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Watched {
-    /// What it has seen of them.
+    /// Latest zxid that the client has seen.
     pub seen: i64,
-    /// Nodes whose data it watches.
+    /// Data watches.
     pub data: Vec<Bytes>,
-    /// Nodes that it waits for.
+    /// Existence watches.
     pub missing: Vec<Bytes>,
-    /// Nodes whose children it watches.
+    /// Child watches.
     pub children: Vec<Bytes>,
-    /// Nodes of which it is told each time.
+    /// Persistent watches.
     pub always: Vec<Bytes>,
-    /// Those of which it is told all that happens below, too.
+    /// Persistent recursive watches.
     pub below: Vec<Bytes>,
 }
 
-/// Ways to watch a node; without a mode it is any.
+/// A set of watch types. A mode of `None` matches any mode.
 pub type Ways = &'static [(Of, Option<Mode>)];
 
-/// What is asked.
+/// A request's operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Ask {
     Ping,
@@ -92,55 +92,55 @@ pub enum Ask {
         path: Bytes,
     },
     SetWatches(Watched),
-    /// Has a node watched until the client ends that.
+    /// Adds a persistent watch.
     AddWatch {
         path: Bytes,
         mode: Mode,
     },
-    /// Whether the client watches a node in one of these ways, which may end then.
+    /// Checks for watches of these types, and removes them if `ends` is set.
     Watches {
         path: Bytes,
         ways: Ways,
         ends: bool,
     },
-    /// The session's ephemeral nodes whose paths begin so.
+    /// Lists the session's ephemeral nodes with this path prefix.
     Ephemerals {
         prefix: Bytes,
     },
-    /// How many nodes there are below one.
+    /// Counts a node's descendants.
     CountBelow {
         path: Bytes,
     },
-    /// Several reads: of data, or of the names of children.
+    /// A `multiRead` of data or children.
     Reads(Vec<(Bytes, Of)>),
-    /// By which ids the client is known.
+    /// Lists the client's identities.
     WhoAmI,
-    /// It shows another id.
+    /// Adds an identity.
     Auth {
         scheme: Bytes,
         proof: Bytes,
     },
-    /// One operation that writes, or several that are done together.
+    /// One write, or several applied atomically.
     Write {
         ops: Vec<(ZnodeOp, Shape)>,
         multi: bool,
     },
-    /// It is known and not built, or meant otherwise than it is built.
+    /// An unsupported operation or variant.
     Refused(&'static str),
-    /// It can never be done, for this code.
+    /// An invalid request, with its error code.
     Wrong(i32),
-    /// It exceeds this limit.
+    /// A request that exceeds this limit.
     TooLarge(Limit),
 }
 
-/// A request with its number.
+/// A request with its xid.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Request {
     pub xid: i32,
     pub ask: Ask,
 }
 
-/// ZooKeeper's codes of errors.
+/// ZooKeeper's error codes.
 pub mod code {
     pub const SYSTEM: i32 = -1;
     pub const INCONSISTENT: i32 = -2;
@@ -170,7 +170,7 @@ const CREATE2: i32 = 15;
 const CREATE_CONTAINER: i32 = 19;
 const CREATE_TTL: i32 = 21;
 
-/// The codes of what is not built, with its name in ZooKeeper's documents.
+/// Unimplemented opcodes, with their names in ZooKeeper's documentation.
 const NOT_BUILT: [(i32, &str); 5] = [
     (16, "reconfig"),
     (20, "deleteContainer"),
@@ -179,7 +179,7 @@ const NOT_BUILT: [(i32, &str); 5] = [
     (-10, "createSession"),
 ];
 
-/// By the numbers that clients have for them.
+/// Watch types, indexed by ZooKeeper's `WatcherType` minus one.
 const WAYS: [Ways; 5] = [
     &[(Of::Children, Some(Mode::Once))],
     &[(Of::Node, Some(Mode::Once))],
@@ -193,7 +193,7 @@ fn name_of(kind: i32) -> &'static str {
     known.map_or("an operation that ZooKeeper 3.9 does not have", |(_, name)| name)
 }
 
-/// Why an operation is not done.
+/// The reason an operation is rejected during parsing.
 enum No {
     Malformed,
     Refused(&'static str),
@@ -207,7 +207,7 @@ impl From<Malformed> for No {
     }
 }
 
-/// Reads a message after the first.
+/// Parses any message after the connect request.
 pub fn read(frame: Bytes) -> Result<Request, Malformed> {
     let mut r = Reader(frame);
     let (xid, kind) = (r.int()?, r.int()?);
@@ -274,7 +274,7 @@ fn ask(kind: i32, r: &mut Reader) -> Result<Ask, No> {
         }
         MULTI => {
             let one = |kind, r: &mut Reader| match write(kind, r, true) {
-                // Those before it may have errors of their own.
+                // Defer the error, because earlier operations may fail first.
                 Err(No::Wrong(code)) => Ok((never(Bytes::from_static(b"/")), Shape::Never(code))),
                 _ if kind == SET_ACL => Err(No::Wrong(code::MARSHALLING)),
                 read => read,
@@ -285,7 +285,7 @@ fn ask(kind: i32, r: &mut Reader) -> Result<Ask, No> {
     })
 }
 
-/// Reads operations up to the mark of their end.
+/// Parses operations up to the end marker.
 fn multi<T>(
     r: &mut Reader,
     limit: Limit,
@@ -302,7 +302,7 @@ fn multi<T>(
     }
 }
 
-/// Stands for an operation that can never be done: no node has this version.
+/// Returns a placeholder operation that always fails, since no node has this version.
 pub fn never(path: Bytes) -> ZnodeOp {
     ZnodeOp::Check { path, version: i32::MIN }
 }
@@ -315,14 +315,14 @@ fn acl(r: &mut Reader) -> Result<Acl, Malformed> {
     r.list(entry).map(Acl)
 }
 
-/// Reads an operation that writes, alone or in a multi. Its ACL is as the client wrote it.
+/// Parses a write, alone or in a multi. Its ACL is not yet expanded.
 fn write(kind: i32, r: &mut Reader, in_multi: bool) -> Result<(ZnodeOp, Shape), No> {
     Ok(match kind {
         CREATE | CREATE2 | CREATE_CONTAINER => {
             let (path, data) = (r.string()?, r.buffer()?);
             let acl = acl(r)?;
             let flags = r.int()?;
-            // Alone, the operation says whether it is a container, and not the flag for one.
+            // Outside a multi, only the opcode selects a container, not the flag.
             let is_container = kind == CREATE_CONTAINER || in_multi && flags == 4;
             let (life, sequential) = match flags {
                 0 | 2 | 4 if is_container => (ZnodeLife::Container, flags == 2),
@@ -362,7 +362,7 @@ fn checked(path: Bytes) -> Result<Bytes, No> {
     if is_path(&path, false) { Ok(path) } else { Err(No::Wrong(code::BAD_ARGUMENTS)) }
 }
 
-/// Whether ZooKeeper makes a node with this path. One that gets a number may end with a slash.
+/// Returns whether ZooKeeper accepts this path. A sequential node's path may end in a slash.
 pub fn is_path(path: &[u8], gets_number: bool) -> bool {
     let Ok(text) = std::str::from_utf8(path) else { return false };
     let Some(below) = text.strip_prefix('/') else { return false };

@@ -1,6 +1,6 @@
-//! By which ids a client is known, and the ACLs that it writes.
+//! Client identities and ACL validation.
 //!
-//! **Invariant**: an ACL reaches the tree as it holds: `auth` stands in none.
+//! **Invariant**: ACLs are expanded before they reach the tree, so none contains the `auth` scheme.
 
 use crate::budget::{ACL_BYTES, ACL_ENTRIES, Limit};
 use base64::Engine;
@@ -14,15 +14,15 @@ fn id(scheme: &'static str, id: String) -> AuthId {
     AuthId { scheme: Bytes::from_static(scheme.as_bytes()), id: id.into() }
 }
 
-/// The id of whoever comes from there.
+/// Returns the `ip` identity of an address.
 pub fn from(address: IpAddr) -> AuthId {
     id("ip", address.to_canonical().to_string())
 }
 
-/// The id that a proof gives; none if the scheme is not known.
+/// Returns the identity for these credentials, or `None` for an unknown scheme.
 pub fn shown(scheme: &[u8], proof: &[u8]) -> Option<AuthId> {
     match scheme {
-        // Anybody may say any name and password: only those who know them get the same id.
+        // Any name and password are accepted, but only the same pair yields the same identity.
         b"digest" => {
             let name = proof.split(|b| *b == b':').next().unwrap_or_default();
             let hash = STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, proof));
@@ -56,7 +56,7 @@ pub fn check_size(acl: &Acl) -> Result<(), Limit> {
     ACL_BYTES.check(acl_bytes(acl))
 }
 
-/// The ACL that a client with these ids means; none if it cannot be meant so.
+/// Expands `auth` entries with the client's identities. Returns `None` if the ACL is invalid.
 pub fn meant(written: &Acl, ids: &[AuthId]) -> Option<Acl> {
     let mut acl = Vec::<AclEntry>::new();
     for (i, AclEntry { perms, to }) in written.0.iter().enumerate() {
@@ -83,7 +83,7 @@ pub fn meant(written: &Acl, ids: &[AuthId]) -> Option<Acl> {
     }
 }
 
-/// What an ACL shows to whoever may read and not change it.
+/// Masks password digests, for clients without the admin permission.
 pub fn veiled(entries: Vec<AclEntry>) -> Vec<AclEntry> {
     let veil = |mut entry: AclEntry| {
         if entry.to.scheme == "digest" {

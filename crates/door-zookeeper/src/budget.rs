@@ -16,7 +16,7 @@ pub const RESPONSE_BYTES: Limit = Limit { name: "bytes of a response", max: 8 <<
 /// A response up to this size needs none of the [`LARGE_RESPONSES`]. The data of any znode fit.
 pub const SMALL_RESPONSE_BYTES: usize = (1 << 20) + (64 << 10);
 pub const LARGE_RESPONSES: Limit = Limit { name: "large responses of a node", max: 8 };
-/// How long a large response waits for its turn.
+/// Timeout for a large response to get a permit.
 pub const LARGE_RESPONSE_WAIT: Duration = Duration::from_millis(500);
 pub const CHILDREN: Limit = Limit { name: "children in a list", max: 250_000 };
 pub const MULTI_READS: Limit = Limit { name: "operations of a multiRead", max: 1_000 };
@@ -56,7 +56,7 @@ impl Limit {
         );
     }
 
-    /// Reports it, and returns the error that ends the connection.
+    /// Logs the violation and returns the error that closes the connection.
     pub fn disconnect(self) -> std::io::Error {
         self.report();
         std::io::Error::other(format!("over the limit on {}", self.name))

@@ -1,5 +1,5 @@
-//! One client's connection: its session, its requests in order, and what it is told in between.
-//! What only reads is in [`crate::reads`].
+//! One client connection: its session, its requests in order, and its watch events. Reads are in
+//! [`crate::reads`].
 
 use crate::answer;
 use crate::ask::{self, Ask, Hello, Request, Shape, code, never};
@@ -29,21 +29,21 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// Writes that came together are agreed on together, up to so many operations and bytes.
+/// Limits on the operations and bytes of pipelined writes batched into one proposal.
 const TOGETHER_MAX: usize = 1_000;
 const TOGETHER_BYTES: usize = 1 << 20;
-/// Bytes that are read at once, at least.
+/// Minimum read buffer size.
 const AT_ONCE: usize = 16 << 10;
-/// Room that is kept for the next answer.
+/// Maximum output buffer capacity retained between responses.
 const KEPT_MAX: usize = 64 << 10;
-/// Requests that were read and wait for their turn.
+/// Maximum parsed requests queued per connection.
 const WAITING_MAX: usize = 1_000;
 
 pub fn broken(why: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
-/// The bytes of a connection, both ways.
+/// A connection's socket and buffers.
 pub struct Wire {
     stream: Stream,
     came: BytesMut,
@@ -55,7 +55,7 @@ pub struct Wire {
 }
 
 impl Wire {
-    /// Waits for more; nothing is lost if nobody waits any more.
+    /// Reads more input. Cancel-safe.
     async fn fill(&mut self) -> io::Result<()> {
         self.came.reserve(AT_ONCE);
         match self.stream.read_buf(&mut self.came).await? {
@@ -64,7 +64,7 @@ impl Wire {
         }
     }
 
-    /// The next whole message, if it is there.
+    /// Returns the next complete message, if buffered.
     fn message(&mut self) -> io::Result<Option<Bytes>> {
         let Some(head) = self.came.first_chunk::<4>() else { return Ok(None) };
         let length = u32::from_be_bytes(*head) as usize;
@@ -93,7 +93,7 @@ impl Wire {
     }
 }
 
-/// Serves whoever the present task works for.
+/// Serves a connection on behalf of the current task's caller.
 pub async fn serve(server: &Arc<Inner>, stream: Stream) -> io::Result<()> {
     let (message_bytes, patience) = (server.limits.message_bytes, server.limits.patience);
     let (came, goes) = (BytesMut::new(), BytesMut::new());
@@ -109,14 +109,14 @@ pub async fn serve(server: &Arc<Inner>, stream: Stream) -> io::Result<()> {
         Connection { server, wire, session, ids, client, operation, hears, held, beat, waiting };
     let served = match znode::is_own(&server.cell, &session) {
         Ok(true) => connection.run().await,
-        // Another connection took it over before this one was known.
+        // Another connection took over the session before this one was registered.
         _ => Ok(()),
     };
     server.follow.leave(client);
     served
 }
 
-/// The first message; `None`: it was a word, which is answered.
+/// Reads the first message. Returns `None` after answering a four-letter command.
 async fn begin(server: &Inner, wire: &mut Wire) -> io::Result<Option<Bytes>> {
     loop {
         if let Some(head) = wire.came.first_chunk::<4>()
@@ -134,7 +134,7 @@ async fn begin(server: &Inner, wire: &mut Wire) -> io::Result<Option<Bytes>> {
     }
 }
 
-/// By which ids whoever the present task works for is known before he shows any.
+/// Returns the caller's initial identities, before any `addauth`.
 fn ids(server: &Inner) -> Vec<AuthId> {
     let mut ids: Vec<AuthId> = access::from().map(auth::from).into_iter().collect();
     if access::is_root(&server.cell.users()) {
@@ -143,7 +143,8 @@ fn ids(server: &Inner) -> Vec<AuthId> {
     ids
 }
 
-/// Opens or carries on a session, and tells the client; `None`: there is none for it here.
+/// Opens or resumes a session and sends the connect response. Returns `None` if the client gets no
+/// session here.
 async fn session(
     server: &Inner,
     wire: &mut Wire,
@@ -155,7 +156,7 @@ async fn session(
         cell.barrier().await.map_err(failed)?;
         let revision = Tree::now(cell).revision();
         if hello.seen > revision {
-            // ZooKeeper does not answer either: the client looks for another server.
+            // Like ZooKeeper, close without a response so that the client tries another server.
             tracing::warn!(revision, "a ZooKeeper client has seen a later revision than there is");
             return Ok(None);
         }
@@ -191,14 +192,14 @@ pub fn failed(why: Error) -> io::Error {
     io::Error::other(why.to_string())
 }
 
-/// Tells the cell that the client is there.
+/// Renews the session while the client is active.
 struct Beat {
     every: Duration,
-    /// How long the cell may not answer before the client has to look elsewhere.
+    /// Time without a response from the cell after which the client must reconnect elsewhere.
     patience: Duration,
     begun: Instant,
     running: Option<JoinHandle<Result<bool, Error>>>,
-    /// Since when the cell has not answered.
+    /// Start of the earliest unacknowledged renewal.
     unheard: Option<Instant>,
 }
 
@@ -210,7 +211,7 @@ impl Beat {
         Beat { every, patience, begun, running: None, unheard: None }
     }
 
-    /// The client was heard.
+    /// Records client activity and starts a renewal if one is due.
     fn heard(&mut self, server: &Arc<Inner>, session: Session) {
         if self.running.is_some() || self.begun.elapsed() < self.every {
             return;
@@ -222,7 +223,7 @@ impl Beat {
         self.running = Some(access::spawn(renewal));
     }
 
-    /// Returns when the session must not be relied on any more.
+    /// Waits until the session can no longer be relied on.
     async fn lost(&mut self) {
         loop {
             let until = self.unheard.map(|since| since + self.patience);
@@ -241,7 +242,7 @@ impl Beat {
             match renewed {
                 Ok(Ok(true)) => self.unheard = None,
                 Ok(Ok(false)) => return,
-                // The next sign of the client tries again.
+                // The client's next activity triggers a retry.
                 Ok(Err(_)) | Err(_) => {}
             }
         }
@@ -252,28 +253,28 @@ pub struct Connection<'d> {
     pub server: &'d Arc<Inner>,
     pub wire: Wire,
     pub session: Session,
-    /// By which the client is known.
+    /// The client's identities.
     pub ids: Vec<AuthId>,
     pub client: Client,
-    /// The read that is being answered, for the audit log.
+    /// Name of the current read, for the audit log.
     pub operation: &'static str,
     hears: UnboundedReceiver<Told>,
-    /// What was heard and is newer than the last answer.
+    /// An event held back because it is newer than the last response.
     held: Option<Told>,
     beat: Beat,
     waiting: VecDeque<Request>,
 }
 
-/// A request that writes, as it is to be answered.
+/// The data needed to respond to a write request.
 struct Asked {
     xid: i32,
-    /// What each operation answers, and whether it only checks.
+    /// Each operation's response type and whether it is a check.
     shapes: Vec<(Shape, bool)>,
     targets: Vec<Target>,
     multi: bool,
 }
 
-/// Whether the connection goes on.
+/// Whether to keep the connection open.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Then {
     Go,
@@ -325,7 +326,7 @@ impl Connection<'_> {
         Ok(())
     }
 
-    /// An error: the session is over.
+    /// Writes an event if the client may read its node. Fails if the session is over.
     fn tell(&mut self, told: Told) -> io::Result<()> {
         match told {
             Told::News(news, revision, acl, _room) => {
@@ -339,8 +340,8 @@ impl Connection<'_> {
         }
     }
 
-    /// Sends what was told of revisions up to this one. What is newer comes behind the next answer: a
-    /// client knows of a watch from the answer on.
+    /// Writes the events up to revision `until`. Newer ones follow the next response, because a
+    /// client registers a watch only when it receives the response.
     pub fn hear(&mut self, until: i64) -> io::Result<()> {
         self.hear_some(until, usize::MAX).map(drop)
     }
@@ -370,13 +371,13 @@ impl Connection<'_> {
         Ok(())
     }
 
-    /// What an answer as of this revision shows must not be news to the client.
+    /// Writes all events up to `revision`, which must precede a response at that revision.
     pub async fn catch_up(&mut self, revision: i64) -> io::Result<()> {
         self.server.follow.until(revision).await;
         self.hear(revision)
     }
 
-    /// An answer as of what the client was told of, which it may not miss then.
+    /// Writes a response at the latest dispatched revision, after all events up to it.
     pub fn reply(
         &mut self,
         xid: i32,
@@ -389,7 +390,7 @@ impl Connection<'_> {
         Ok(())
     }
 
-    /// The same without a body.
+    /// Writes a response without a body.
     pub fn bare(&mut self, xid: i32, error: i32) -> io::Result<()> {
         self.reply(xid, error, |_| {})
     }
@@ -419,7 +420,7 @@ impl Connection<'_> {
             }
             Ask::Refused(what) => {
                 self.server.refuse(what);
-                // A client goes on after any other answer, as if it were known now.
+                // After any other error, a client would continue as if it were authenticated.
                 let error = if what == "sasl" { code::AUTH_FAILED } else { code::UNIMPLEMENTED };
                 self.bare(xid, error)?;
             }
@@ -437,7 +438,8 @@ impl Connection<'_> {
         Ok(Then::End)
     }
 
-    /// The client is known by one more id from now on, wherever its requests are decided.
+    /// Adds an identity to the connection, and to the replicated session that authorizes its
+    /// writes.
     async fn authenticate(&mut self, xid: i32, scheme: &[u8], proof: &[u8]) -> io::Result<Then> {
         let shown = auth::shown(scheme, proof);
         let others =
@@ -459,7 +461,7 @@ impl Connection<'_> {
                     return Ok(Then::End);
                 }
             }
-            // It knew that from the start.
+            // The `ip` identity was added on connect.
             None if scheme == b"ip" => {}
             None => {
                 self.server.refuse("addauth with another scheme than digest");
@@ -471,7 +473,7 @@ impl Connection<'_> {
         Ok(Then::Go)
     }
 
-    /// What the client means by an operation, or one that fails where it cannot mean anything.
+    /// Expands an operation's ACL. An invalid ACL turns it into an operation that always fails.
     fn meant(&self, (mut op, shape): (ZnodeOp, Shape)) -> (ZnodeOp, Shape) {
         let (ZnodeOp::Create(NewZnode { path, acl, .. }) | ZnodeOp::SetAcl { path, acl, .. }) =
             &mut op
@@ -479,7 +481,8 @@ impl Connection<'_> {
             return (op, shape);
         };
         let fits = |acl: &Acl| auth::check_size(acl).map_err(Limit::report).is_ok();
-        // Before, because expanding takes quadratic time; and after, because `auth` entries multiply.
+        // Check the size before expanding, which takes quadratic time, and after, because `auth`
+        // entries multiply.
         let meant = if fits(acl) { auth::meant(acl, &self.ids) } else { None };
         match meant.filter(fits) {
             Some(meant) => {
@@ -502,7 +505,7 @@ impl Connection<'_> {
         Ok(expanded)
     }
 
-    /// Has those at the front that write agreed on together.
+    /// Proposes the writes at the front of the queue as one batch.
     async fn answer_writes(&mut self) -> io::Result<Then> {
         let (mut asked, mut requests) = (Vec::new(), Vec::new());
         let (mut count, mut bytes) = (0, 0);
@@ -538,7 +541,7 @@ impl Connection<'_> {
         let apart = if requests.len() > 1 { requests.clone() } else { Vec::new() };
         match self.write(requests).await? {
             Ok(answers) => self.written(&asked, &answers).await?,
-            // One that is refused must not take the others with it.
+            // Retry individually, so that one rejected request does not fail the others.
             Err(_) if !apart.is_empty() => {
                 for (one, request) in asked.iter().zip(apart) {
                     match self.write(vec![request]).await? {
@@ -556,8 +559,8 @@ impl Connection<'_> {
         Ok(Then::Go)
     }
 
-    /// The inner error is for the client; the outer one ends the connection, for nobody knows what
-    /// was done.
+    /// Proposes writes. The inner error goes to the client. The outer one closes the connection,
+    /// because the outcome is unknown.
     async fn write(
         &self,
         requests: Vec<Vec<ZnodeOp>>,
@@ -567,7 +570,7 @@ impl Connection<'_> {
             Err(why) => match why.kind() {
                 Kind::PermissionDenied | Kind::Unauthenticated => Ok(Err(code::NO_AUTH)),
                 Kind::ResourceExhausted => Ok(Err(code::SYSTEM)),
-                // Longer than the node's own limit.
+                // Larger than the server's request limit.
                 Kind::InvalidArgument => Ok(Err(code::BAD_ARGUMENTS)),
                 _ => Err(failed(why)),
             },
@@ -600,7 +603,7 @@ impl Connection<'_> {
     }
 }
 
-/// Bytes of an operation in a command, about.
+/// Returns an operation's approximate encoded size.
 fn size(op: &ZnodeOp) -> usize {
     let of_data = |data: &Option<Bytes>| data.as_ref().map_or(0, Bytes::len);
     let (path, more) = match op {

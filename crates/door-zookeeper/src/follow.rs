@@ -1,8 +1,8 @@
-//! One follower of the tree for all connections: it tells each what it watches, and when its session
-//! is not its own any more.
+//! The event dispatcher shared by all connections. It delivers watch events, and notifies a
+//! connection that loses its session.
 //!
-//! **Invariant**: all that a connection is to hear up to a revision is on its way before
-//! [`Follow::until`] says that the revision was told.
+//! **Invariant**: all of a connection's events up to a revision are queued before [`Follow::until`]
+//! returns for that revision.
 
 use crate::auth;
 use crate::budget::{EVENT_BYTES, Limit};
@@ -18,13 +18,12 @@ use synod_services::znode::{Session, acl_then};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError, watch};
 
-/// What a connection hears.
+/// A message from the dispatcher to a connection.
 #[derive(Debug)]
 pub enum Told {
-    /// A watch has something to tell of this revision, to whoever may read the node.
-    /// The permit is its share of the queue.
+    /// A watch event with its revision and the node's ACL. The permit is its share of the queue.
     News(News, i64, Arc<Acl>, OwnedSemaphorePermit),
-    /// Its session ended, or is another connection's; or nobody knows what was missed.
+    /// The session ended or moved to another connection, or events may have been missed.
     Over,
 }
 
@@ -75,14 +74,14 @@ impl Queue {
 struct Table {
     watches: Watches,
     clients: HashMap<Client, (Session, Queue)>,
-    /// The connections of each session: more than one while it moves.
+    /// Connections by session. A session has several while it moves.
     of_session: BTreeSet<(i64, Client)>,
     lists: Lists,
     told: i64,
     last: Client,
 }
 
-/// See the file's header.
+/// The event dispatcher.
 pub struct Follow {
     table: Mutex<Table>,
     told: watch::Sender<i64>,
@@ -127,7 +126,7 @@ impl Table {
         count
     }
 
-    /// Tells whose session it was if this event ends it or gives it to another connection.
+    /// Closes a session's connections if this event ends the session or moves it elsewhere.
     fn end(&mut self, revision: i64, event: &Event) {
         let Some(id) = znode_session_of_key(&event.kv.key) else { return };
         let its = self.of_session.range((id, 0)..=(id, Client::MAX));
@@ -140,7 +139,8 @@ impl Table {
 }
 
 impl Follow {
-    /// Tells what comes behind this revision; a client may watch so much.
+    /// Creates a dispatcher that starts after `revision` and allows `watches_max` watches per
+    /// client.
     pub fn new(revision: i64, watches_max: usize) -> Follow {
         let table = Table { told: revision, ..Table::default() };
         Follow { table: Mutex::new(table), told: watch::Sender::new(revision), watches_max }
@@ -150,7 +150,7 @@ impl Follow {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Follows the member's revisions for as long as it runs. `count` hears how many were told.
+    /// Dispatches the member's revisions until it stops, passing the number of events to `count`.
     pub async fn run(&self, member: &Handle, count: impl Fn(u64)) {
         let mut newest = member.feed().subscribe();
         loop {
@@ -163,7 +163,7 @@ impl Follow {
         }
     }
 
-    /// Tells what has come; gives the revision up to which all is told.
+    /// Dispatches new revisions and returns the latest one dispatched.
     fn tell_newer(&self, member: &Handle, count: impl Fn(u64)) -> i64 {
         let mut table = self.lock();
         match member.feed().since(table.told) {
@@ -172,7 +172,8 @@ impl Follow {
                 table.told = newest;
             }
             None => {
-                // The clients come again and say what they have seen.
+                // Revisions were missed. Clients reconnect and restore their watches from their
+                // last zxid.
                 table.told = member.feed().newest();
                 table.lists = Lists::default();
                 for (_, way) in table.clients.values() {
@@ -183,7 +184,7 @@ impl Follow {
         table.told
     }
 
-    /// Takes note of a connection; gives what it will hear.
+    /// Registers a connection and returns its event receiver.
     pub fn enter(&self, session: Session) -> (Client, UnboundedReceiver<Told>) {
         let (way, hears) = Queue::new();
         let mut table = self.lock();
@@ -194,7 +195,7 @@ impl Follow {
         (client, hears)
     }
 
-    /// A connection has gone.
+    /// Unregisters a connection.
     pub fn leave(&self, client: Client) {
         let mut table = self.lock();
         if let Some((session, _)) = table.clients.remove(&client) {
@@ -203,7 +204,7 @@ impl Follow {
         table.watches.remove(client);
     }
 
-    /// Makes something of a node's children when it had this `pzxid`, if they are known.
+    /// Applies `make` to a node's children as of `pzxid`, if they are cached.
     pub fn listed<T>(
         &self,
         path: &[u8],
@@ -213,7 +214,7 @@ impl Follow {
         self.lock().lists.get(path, pzxid).map(make)
     }
 
-    /// Follows a node's children, which were read at a revision.
+    /// Caches a node's children, read at revision `read_at`, and keeps them current.
     pub fn list(&self, member: &Handle, path: &[u8], pzxid: i64, read_at: i64, names: &[Bytes]) {
         let mut table = self.lock();
         let Some((revisions, _)) = member.feed().since(read_at) else { return };
@@ -224,8 +225,8 @@ impl Follow {
         }
     }
 
-    /// Watches nodes that a client has seen as of a revision. Gives those that have changed since, of
-    /// which was told already: they have to be looked at again.
+    /// Sets one-time watches on nodes that a client read at revision `seen`. Returns the nodes with
+    /// later changes that were already dispatched; the caller must read those again.
     pub fn watch(
         &self,
         member: &Handle,
@@ -236,7 +237,7 @@ impl Follow {
         let mut table = self.lock();
         let (told, mut late) = (table.told, BTreeSet::new());
         if told > seen {
-            // What was not told yet will be told to them.
+            // Revisions not yet dispatched will reach the new watches normally.
             let Some((revisions, _)) = member.feed().since(seen) else { return Ok(nodes) };
             let before = revisions.iter().take_while(|revision| revision.revision <= told);
             for event in before.flat_map(|revision| &revision.events) {
@@ -252,8 +253,8 @@ impl Follow {
         Ok(late)
     }
 
-    /// Watches nodes from now on; [`Mode::Always`] also their children. Gives the revision up to which
-    /// all was told before.
+    /// Sets persistent watches; [`Mode::Always`] also covers the child list. Returns the last
+    /// revision dispatched before they took effect.
     pub fn watch_on(
         &self,
         client: Client,
@@ -271,7 +272,7 @@ impl Follow {
         Ok(told)
     }
 
-    /// Whether a client watches a node so, and ends that if it is to end.
+    /// Returns whether a client has a matching watch, and removes it if `ends` is set.
     pub fn watched(
         &self,
         client: Client,
@@ -287,18 +288,18 @@ impl Follow {
         found
     }
 
-    /// The revision up to which all was told.
+    /// Returns the latest dispatched revision.
     pub fn told(&self) -> i64 {
         *self.told.borrow()
     }
 
-    /// Waits until all was told up to this revision.
+    /// Waits until `revision` has been dispatched.
     pub async fn until(&self, revision: i64) {
-        // The sender is this.
+        // Cannot fail: `self` owns the sender.
         let _ = self.told.subscribe().wait_for(|told| *told >= revision).await;
     }
 
-    /// Connections with a session, and what they watch.
+    /// Returns the numbers of connections and watches.
     pub fn counts(&self) -> (usize, usize) {
         let table = self.lock();
         (table.clients.len(), table.watches.len())

@@ -1,36 +1,36 @@
-//! Jute, the encoding of ZooKeeper's protocol: big-endian numbers without tags, and lengths before
-//! strings and lists.
+//! Jute, ZooKeeper's wire encoding: untagged big-endian numbers, and length-prefixed strings and
+//! lists.
 //!
-//! **Invariant**: reading shares the buffer, and never allocates more than it was given.
+//! **Invariant**: reading shares the buffer and never allocates more than it was given.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// The bytes are no such thing.
+/// A decoding error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Malformed;
 
 type Result<T> = std::result::Result<T, Malformed>;
 
-/// Reads one message.
+/// A decoder for one message.
 pub struct Reader(pub Bytes);
 
 impl Reader {
-    /// A byte that is 0 or not.
+    /// Reads a one-byte boolean.
     pub fn bool(&mut self) -> Result<bool> {
         Ok(self.0.try_get_u8().map_err(|_| Malformed)? != 0)
     }
 
-    /// A number of 32 bits.
+    /// Reads a 32-bit integer.
     pub fn int(&mut self) -> Result<i32> {
         self.0.try_get_i32().map_err(|_| Malformed)
     }
 
-    /// A number of 64 bits.
+    /// Reads a 64-bit integer.
     pub fn long(&mut self) -> Result<i64> {
         self.0.try_get_i64().map_err(|_| Malformed)
     }
 
-    /// A length of -1 is nothing.
+    /// Reads a byte buffer. A length of -1 means null.
     pub fn buffer(&mut self) -> Result<Option<Bytes>> {
         match self.int()? {
             -1 => Ok(None),
@@ -41,17 +41,18 @@ impl Reader {
         }
     }
 
-    /// A text; nothing is an empty one.
+    /// Reads a UTF-8 string. Null becomes the empty string.
     pub fn string(&mut self) -> Result<Bytes> {
         let text = self.buffer()?.unwrap_or_default();
         std::str::from_utf8(&text).map_err(|_| Malformed)?;
         Ok(text)
     }
 
-    /// A number, and so many things.
+    /// Reads a count followed by that many items.
     pub fn list<T>(&mut self, mut one: impl FnMut(&mut Reader) -> Result<T>) -> Result<Vec<T>> {
         let n = self.int()?.max(0);
-        // Each takes some bytes, so a wrong length ends with them.
+        // Do not preallocate: each item consumes input, so a bogus count fails when the input runs
+        // out.
         let mut all = Vec::new();
         for _ in 0..n {
             all.push(one(self)?);
@@ -60,11 +61,11 @@ impl Reader {
     }
 }
 
-/// Writes messages.
+/// Jute encoding for output buffers.
 pub trait Put {
-    /// Bytes with their length before them.
+    /// Writes length-prefixed bytes.
     fn string(&mut self, text: &[u8]);
-    /// The same, or nothing.
+    /// Writes length-prefixed bytes, or null.
     fn buffer(&mut self, data: Option<&[u8]>);
 }
 

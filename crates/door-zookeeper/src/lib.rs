@@ -1,15 +1,15 @@
-//! ZooKeeper's protocol in front of one member, so that its clients work unchanged.
+//! ZooKeeper's protocol on top of one member, so that ZooKeeper clients work unchanged.
 //!
-//! **How a request runs**: a connection reads requests in order ([`ask`]), has writes agreed on
-//! together ([`synod_services::znode`]), reads what this member has published, and answers in the
-//! same order ([`answer`]). A client shows ids ([`auth`]), by which ACLs know it. One follower for all connections tells watches what has changed
-//! ([`watches`]).
+//! **How a request runs**: a connection parses requests in order ([`ask`]), proposes writes in
+//! batches ([`synod_services::znode`]), reads from this member's published state, and responds in
+//! the same order ([`answer`]). ACLs match the client's identities ([`auth`]). One dispatcher
+//! delivers watch events to all connections ([`watches`]).
 //!
 //! **Invariants**
-//! - An answer that shows a revision is sent after all events up to that revision.
+//! - A response at a revision is sent after all events up to that revision.
 //! - An event is sent only if the znode's ACL and the user's current roles allow reading it.
-//! - What is not built is refused by name, and the log says so once.
-//! - What one client can make the server hold is bounded ([`Limits`], [`budget`]).
+//! - Unimplemented features are rejected, and each is logged once by name.
+//! - The memory that one client can tie up is bounded ([`Limits`], [`budget`]).
 //!
 //! **Must not know**: consensus, journal, store.
 
@@ -33,7 +33,7 @@ pub use metrics::METRICS;
 pub use server::{Limits, Server};
 pub use troubles::{Trouble, Troubles};
 
-/// Whether these bytes are a request that a client may send.
+/// Returns whether `message` parses as a client request.
 pub fn is_request(message: bytes::Bytes) -> bool {
     ask::read(message).is_ok()
 }

@@ -1,32 +1,33 @@
-//! The children of nodes that clients list, kept up to date by events.
+//! A cache of child lists, kept current by events.
 //!
-//! **Why**: everybody who queues for a lock lists its children, and the store passes over all that have
-//! left the queue until it is compacted.
+//! **Why**: every waiter for a lock lists the lock's children, and until compaction the store must
+//! scan past all deleted ones.
 //!
 //! **Invariants**
-//! - A list is given out only for the `pzxid` that it stands for: each change of children has another.
-//! - A pure function of what it is given.
+//! - A list is returned only for its exact `pzxid`, which changes with every change of the
+//!   children.
+//! - The cache is a pure function of its inputs.
 
 use bytes::Bytes;
 use hashbrown::HashMap;
 use std::collections::BTreeSet;
 use synod_mvcc::{Event, znode_of_key};
 
-/// What all lists may take, about. Beyond it they are forgotten, and read again by whoever asks.
+/// Approximate memory limit. Exceeding it clears the cache.
 const BYTES_MAX: usize = 16 << 20;
-/// Names of the longest list that is kept: events wait while one is copied.
+/// Maximum names in a cached list, since events wait while a list is copied.
 const NAMES_MAX: usize = 10_000;
-/// What a name or a path takes beside its bytes.
+/// Approximate memory overhead per name or path.
 const OVERHEAD: usize = 64;
 
 struct List {
     pzxid: i64,
-    /// The revision at which it was read: earlier events are in it.
+    /// Revision at which the list was read. It already reflects earlier events.
     read_at: i64,
     names: BTreeSet<Bytes>,
 }
 
-/// See the file's header.
+/// Cached child lists by path.
 #[derive(Default)]
 pub struct Lists {
     by_path: HashMap<Bytes, List>,
@@ -38,18 +39,18 @@ fn size(name: &[u8]) -> usize {
 }
 
 impl Lists {
-    /// The names of a node's children when it had this `pzxid`, if they are known.
+    /// Returns a node's children as of `pzxid`, if cached.
     pub fn get(&self, path: &[u8], pzxid: i64) -> Option<&BTreeSet<Bytes>> {
         self.by_path.get(path).filter(|list| list.pzxid == pzxid).map(|list| &list.names)
     }
 
-    /// Keeps what was read at a revision. All events behind that have to be told.
+    /// Caches a list read at `read_at`. The caller must apply all later events.
     pub fn keep(&mut self, path: &[u8], pzxid: i64, read_at: i64, names: &[Bytes]) {
         self.forget(path);
         if names.len() > NAMES_MAX {
             return;
         }
-        // Copies: these are pieces of requests and of the store's blocks.
+        // Copy, because the names are slices of requests and store blocks.
         let names: BTreeSet<Bytes> =
             names.iter().map(|name| Bytes::copy_from_slice(name)).collect();
         self.bytes += size(path) + names.iter().map(|name| size(name)).sum::<usize>();
@@ -57,11 +58,11 @@ impl Lists {
         self.bound();
     }
 
-    /// Takes note of an event, if it concerns a list (`only`: this one).
+    /// Applies an event to the affected list, restricted to the path `only` if given.
     pub fn tell(&mut self, revision: i64, event: &Event, only: Option<&[u8]>) {
         let Some((parent, name)) = znode_of_key(&event.kv.key) else { return };
         let Some(list) = self.by_path.get_mut(parent) else { return };
-        // The root is no child of its own.
+        // The root is not its own child.
         if name.is_empty() || revision <= list.read_at || only.is_some_and(|only| only != parent) {
             return;
         }

@@ -1,11 +1,11 @@
-//! What is counted of ZooKeeper's clients.
+//! Metrics of the ZooKeeper API.
 
 use crate::ask::Ask;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use synod_metrics::{Counter, Family, Page, counter, gauge};
 
-/// What the metrics page shows of them.
+/// The metric families of the ZooKeeper API.
 pub const METRICS: &[Family] = &[
     gauge(
         "synod_zookeeper_sessions",
@@ -35,7 +35,7 @@ pub struct Metrics {
     requests: Mutex<BTreeMap<&'static str, u64>>,
 }
 
-/// The name of an operation in ZooKeeper's documents.
+/// Returns an operation's name in ZooKeeper's documentation.
 pub fn name(ask: &Ask) -> &'static str {
     match ask {
         Ask::Ping => "ping",
@@ -66,7 +66,7 @@ impl Metrics {
         *requests.entry(name(ask)).or_default() += 1;
     }
 
-    /// Writes the families, for so many sessions and watches.
+    /// Writes all metrics, given the current session and watch counts.
     pub fn show(&self, (sessions, watches): (usize, usize), page: &mut Page) {
         page.describe(METRICS);
         page.number("synod_zookeeper_sessions", sessions);

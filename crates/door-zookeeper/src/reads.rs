@@ -1,4 +1,4 @@
-//! What a connection answers without a write: reads, and what has to do with watches.
+//! Handles reads and watch requests.
 
 use crate::answer;
 use crate::ask::{Ask, GET_CHILDREN, GET_DATA, Watched, code, is_path};
@@ -70,14 +70,15 @@ impl Connection<'_> {
         code::NO_AUTH
     }
 
-    /// The node, if there is one, or the code for who may do none of these things with it.
+    /// Looks up a node. Returns an error code if the client has none of `perms`.
     async fn look(
         &self,
         tree: &Tree,
         path: &Bytes,
         perms: i32,
     ) -> io::Result<Result<Option<Node>, i32>> {
-        // Reads rarely wait, so a request with many of them would keep its thread from other clients.
+        // Yield cooperatively: reads rarely block, so a request with many would starve other
+        // clients.
         consume_budget().await;
         if !is_path(path, false) {
             return Ok(Ok(None));
@@ -93,15 +94,15 @@ impl Connection<'_> {
         }
     }
 
-    /// How many more bytes the present response may take after `used`.
+    /// Returns the bytes left for the current response after `used`.
     fn room(&self, used: usize) -> usize {
         let is_large = self.wire.large_response.is_some();
         let max = if is_large { RESPONSE_BYTES.max } else { SMALL_RESPONSE_BYTES };
         max.saturating_sub(used + FIXED_BYTES)
     }
 
-    /// Lets the present response be large; returns `false` if it already was. If the node has no room
-    /// for one, the connection ends: that is the one error after which all clients retry.
+    /// Acquires a large-response permit; returns `false` if one is already held. If none is
+    /// available, closes the connection, the only error that all clients retry.
     async fn enlarge(&mut self) -> io::Result<bool> {
         if self.wire.large_response.is_some() {
             return Ok(false);
@@ -179,7 +180,7 @@ impl Connection<'_> {
                 Ok(found) => found,
                 Err(error) => return self.bare(xid, error),
             };
-            // Only `exists` waits for a node that is not there.
+            // Only `exists` sets a watch on a missing node.
             let of = of.filter(|_| found.is_some() || matches!(ask, Ask::Exists { .. }));
             let nodes: BTreeSet<_> = of.into_iter().map(|of| (of, path.clone())).collect();
             if nodes.is_empty() || self.watch(nodes, tree.revision())?.is_empty() {
@@ -231,7 +232,7 @@ impl Connection<'_> {
         Ok(())
     }
 
-    /// Several reads of one moment, each with its own error.
+    /// Handles `multiRead`: all reads use one snapshot, and each has its own error.
     async fn answer_reads(&mut self, xid: i32, reads: Vec<(Bytes, Of)>) -> io::Result<()> {
         let (tree, mut all) = (Tree::now(&self.server.cell), BytesMut::new());
         for (path, of) in reads {
@@ -261,7 +262,7 @@ impl Connection<'_> {
         Ok(())
     }
 
-    /// Watches nodes as they were at a revision; gives those that have to be looked at again.
+    /// Sets watches as of revision `seen`, and returns the nodes that must be read again.
     fn watch(&self, nodes: BTreeSet<(Of, Bytes)>, seen: i64) -> io::Result<BTreeSet<(Of, Bytes)>> {
         let Inner { cell, follow, .. } = &**self.server;
         follow.watch(cell.handle(), self.client, nodes, seen).map_err(Limit::disconnect)
@@ -271,13 +272,14 @@ impl Connection<'_> {
         self.server.follow.watch_on(self.client, nodes).map_err(Limit::disconnect)
     }
 
-    /// Tells what the client has missed of its watches, and watches the rest from now on.
+    /// Handles `setWatches`: fires the events that the client missed and restores the other
+    /// watches.
     async fn set_watches(&mut self, xid: i32, watched: Watched) -> io::Result<()> {
         let lists =
             [&watched.data, &watched.missing, &watched.children, &watched.always, &watched.below];
         // Clients ignore an error in the response, and would wait for events that never come.
         RESTORED_WATCHES.check(lists.into_iter().map(Vec::len).sum()).map_err(Limit::disconnect)?;
-        // What these have missed nobody is told.
+        // Persistent watches do not replay missed events.
         let on = |paths: Vec<Bytes>, mode| paths.into_iter().map(move |path| (path, mode));
         self.watch_on(on(watched.always, Mode::Always).chain(on(watched.below, Mode::Below)))?;
         let of = |paths: Vec<Bytes>, was| paths.into_iter().map(move |path| (path, was));
@@ -298,7 +300,7 @@ impl Connection<'_> {
                 let may_read = node.as_ref().is_none_or(|node| self.may_read(path, &node.acl));
                 match was.changed(node.map(|node| node.stat).as_ref(), watched.seen) {
                     Some(change) if may_read => missed.push(News { change, path: path.clone() }),
-                    // Who may not read it hears nothing of it.
+                    // A client without read permission gets no event.
                     Some(_) => {}
                     None => drop(nodes.insert((was.of(), path.clone()))),
                 }
@@ -313,7 +315,7 @@ impl Connection<'_> {
     }
 }
 
-/// As what a client has seen a node that it watches.
+/// The type of a restored watch: data, existence or children.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Was {
     There,
@@ -329,7 +331,7 @@ impl Was {
         }
     }
 
-    /// What has changed since that revision.
+    /// Returns the change since revision `seen`, if any.
     fn changed(self, now: Option<&ZnodeStat>, seen: i64) -> Option<Change> {
         match (self, now) {
             (Was::Missing, now) => now.map(|_| Change::Created),

@@ -23,7 +23,7 @@ pub fn audit_refusal(operation: &str, path: &[u8]) {
     audit::refused(&who, access::from(), &format!("ZooKeeper/{operation}"), path, code);
 }
 
-/// What the audit log needs to know of an operation that writes.
+/// The details of a write that the audit log needs.
 pub struct Target {
     operation: &'static str,
     path: Bytes,

@@ -1,4 +1,4 @@
-//! The server: its listeners, and what all connections share.
+//! The server's listeners and shared state.
 
 use crate::budget::LARGE_RESPONSES;
 use crate::connection;
@@ -19,21 +19,21 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-/// After a failure to accept.
+/// Delay after a failed accept.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Whoever vanished without a word is noticed.
+/// TCP keepalive time, to detect clients that vanish silently.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(30);
 
-/// What bounds a client.
+/// Per-client limits.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Bytes of the longest message, as ZooKeeper's `jute.maxbuffer`.
+    /// Maximum message size in bytes, like ZooKeeper's `jute.maxbuffer`.
     pub message_bytes: usize,
-    /// The shortest and the longest time that a client may be silent, ms.
+    /// Minimum and maximum session timeout in ms.
     pub timeout_ms: (u32, u32),
-    /// Nodes that one connection may watch.
+    /// Maximum watches per connection.
     pub watches: usize,
-    /// How long a client may take to begin, and to take what it is told.
+    /// Timeout for the connect request and for socket writes.
     pub patience: Duration,
 }
 
@@ -48,7 +48,7 @@ impl Default for Limits {
     }
 }
 
-/// What all connections share.
+/// State shared by all connections.
 pub struct Inner {
     pub cell: Keyspace,
     pub follow: Follow,
@@ -61,21 +61,22 @@ pub struct Inner {
 }
 
 impl Inner {
-    /// The present client has asked for what is not built.
+    /// Records that the current client requested an unimplemented feature.
     pub fn refuse(&self, what: &'static str) {
         self.metrics.refused.inc();
         self.troubles.meet(Trouble::NotBuilt(what));
     }
 }
 
-/// ZooKeeper's clients of one node. Dropping it ends its listeners.
+/// A node's ZooKeeper server. Dropping it stops the listeners.
 pub struct Server {
     inner: Arc<Inner>,
     _tasks: JoinSet<()>,
 }
 
 impl Server {
-    /// Listens on these addresses. Connections count with the others in `counts`, and leave with them.
+    /// Starts listening. Connections are tracked in `counts` with those of other APIs, and are
+    /// drained with them.
     pub async fn open(
         cell: Keyspace,
         listening: &[Listen],
@@ -103,17 +104,17 @@ impl Server {
         Ok(Server { inner, _tasks: tasks })
     }
 
-    /// Sessions that are connected here, and their watches.
+    /// Returns the numbers of connected sessions and their watches.
     pub fn counts(&self) -> (usize, usize) {
         self.inner.follow.counts()
     }
 
-    /// What went wrong for them.
+    /// Returns recent client problems.
     pub fn troubles(&self) -> &Troubles {
         &self.inner.troubles
     }
 
-    /// Writes its families of metrics.
+    /// Writes the server's metrics.
     pub fn show(&self, page: &mut Page) {
         self.inner.metrics.show(self.counts(), page);
     }
@@ -133,7 +134,7 @@ async fn accept(server: Arc<Inner>, listener: TcpListener, tls: Option<Arc<Tls>>
                 continue;
             }
         };
-        // One too many is counted there, and closed.
+        // `counts` records a connection over the limit, which is then closed.
         let Some(place) = server.counts.enter(address.ip()) else { continue };
         let (server, tls) = (server.clone(), tls.clone());
         tokio::spawn(async move {

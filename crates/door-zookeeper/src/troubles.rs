@@ -1,4 +1,4 @@
-//! What went wrong for ZooKeeper's clients a moment ago, for the log and for the diagnosis.
+//! Recent problems of ZooKeeper clients, for the log and the diagnosis.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -6,35 +6,35 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use synod_services::{Error, access};
 
-/// For how long a trouble is told of, and how many are.
+/// Retention time and maximum number of problems.
 const LATELY: Duration = Duration::from_secs(60);
 const KEPT_MAX: usize = 64;
-/// Clients that get no session come again and again: once none has for so long, that is over. The log tells
-/// of it no more often.
+/// Clients without a session keep retrying, so this long without a failure means that the problem
+/// is over. Also the minimum interval between log messages.
 const AGAIN_WITHIN: Duration = Duration::from_secs(10);
 
-/// What a client has met.
+/// A problem that a client encountered.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Trouble {
-    /// It asked for this, which is not built.
+    /// The client requested this unimplemented feature.
     NotBuilt(&'static str),
-    /// It showed no certificate of a user.
+    /// The client presented no valid user certificate.
     Unknown,
-    /// It came back, and its session was over.
+    /// The client reconnected after its session had expired.
     Expired,
 }
 
 #[derive(Default)]
 struct Known {
-    /// How often, and when last.
+    /// Count and time of the last occurrence.
     met: BTreeMap<(IpAddr, Trouble), (u64, Instant)>,
-    /// What the log was told of already.
+    /// Problems already logged.
     named: BTreeSet<Trouble>,
-    /// Why no session could be opened, when last, and when the log was told.
+    /// Last session-open failure: reason, time, and time last logged.
     no_session: Option<(String, Instant, Instant)>,
 }
 
-/// See the file's header.
+/// A record of recent client problems.
 #[derive(Default)]
 pub struct Troubles(Mutex<Known>);
 
@@ -65,12 +65,12 @@ impl Troubles {
         }
     }
 
-    /// The same of the client that the present task works for.
+    /// Records a problem for the current task's client.
     pub(crate) fn meet(&self, trouble: Trouble) {
         access::from().inspect(|client| self.note(*client, trouble));
     }
 
-    /// A client gets no session: somebody may have to do something.
+    /// Records a failure to open a session, which may need an operator's attention.
     pub(crate) fn no_session(&self, why: &Error) {
         let (mut known, now) = (self.known(), Instant::now());
         let told = known.no_session.as_ref().map(|(.., told)| *told);
@@ -81,18 +81,18 @@ impl Troubles {
         known.no_session = Some((why.to_string(), now, told));
     }
 
-    /// A client has got one.
+    /// Clears that failure after a session was opened.
     pub(crate) fn session(&self) {
         self.known().no_session = None;
     }
 
-    /// Why clients get no session now, if they do not.
+    /// Returns the reason if opening sessions currently fails.
     pub fn why_no_session(&self) -> Option<String> {
         let last = self.known().no_session.clone();
         last.filter(|(_, last, _)| last.elapsed() < AGAIN_WITHIN).map(|(why, ..)| why)
     }
 
-    /// Who has met what of late, and how often in a row.
+    /// Returns recent problems by client address, with their counts.
     pub fn lately(&self) -> Vec<(IpAddr, Trouble, u64)> {
         let known = self.known();
         known

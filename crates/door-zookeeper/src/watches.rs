@@ -1,10 +1,11 @@
-//! Who is told of which change, by path: once, each time, or for all nodes below as well.
+//! The watch table, which maps paths to one-time, persistent and recursive watches.
 //!
 //! **Invariants**
-//! - A watch knows up to which revision its client has seen the node, and tells only of what is newer.
-//! - One that tells once is there until it has, or its connection has gone.
-//! - One change is told once to a client, however it watches the node.
-//! - A pure function of what it is given.
+//! - A watch records the revision up to which its client has seen the node, and fires only for
+//!   later ones.
+//! - A one-time watch remains until it fires or its connection closes.
+//! - A client gets one event per change, however many of its watches match.
+//! - The table is a pure function of its inputs.
 
 use crate::budget::{Limit, MODEST_WATCHED_BYTES, MODEST_WATCHES, WATCH_MEMORY, WATCHED_BYTES};
 use bytes::Bytes;
@@ -16,19 +17,19 @@ use synod_mvcc::{Event, join_path, split_path, znode_of_key};
 const NODE_OVERHEAD: usize = 800;
 const WATCH_OVERHEAD: usize = 200;
 
-/// A connection.
+/// A connection ID.
 pub type Client = u64;
 
-/// What is watched of a node.
+/// The watched aspect of a node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Of {
-    /// Whether it is there, and its data.
+    /// Existence and data.
     Node,
-    /// Its list of children.
+    /// The child list.
     Children,
 }
 
-/// What has happened to a node.
+/// A watch event's type.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Change {
     Created,
@@ -37,28 +38,28 @@ pub enum Change {
     Children,
 }
 
-/// How long a watch tells.
+/// A watch's mode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mode {
     Once,
-    /// Each time.
+    /// Persistent.
     Always,
-    /// Each time, and of all nodes below as well.
+    /// Persistent and recursive.
     Below,
 }
 
-/// What a client is told.
+/// A watch event.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct News {
     pub change: Change,
     pub path: Bytes,
 }
 
-/// How one client watches a node: up to which revisions it has seen it.
+/// One client's watches on a node, each with the revision that the client has seen.
 #[derive(Clone, Copy, Default, Debug)]
 struct Watch {
-    /// The first and the last time that it asked to be told once. What lies between was news for the
-    /// first, and not for the last.
+    /// Earliest and latest revisions at which a one-time watch was set. A change in between fires
+    /// the first and leaves the last armed.
     once: Option<(i64, i64)>,
     always: Option<i64>,
     below: Option<i64>,
@@ -94,7 +95,7 @@ impl Watch {
         }
     }
 
-    /// Whether this revision of the node itself is news.
+    /// Returns whether a change of the node at `revision` fires, consuming a one-time watch.
     fn tell(&mut self, revision: i64) -> bool {
         let is_news = |seen: Option<i64>| seen.is_some_and(|seen| seen < revision);
         let once = is_news(self.once.map(|(first, _)| first));
@@ -106,10 +107,10 @@ impl Watch {
     }
 }
 
-/// What a change of a key has done to a node, and whose list of children it has changed.
+/// Converts a key event to a watch event, with the parent whose child list changed, if any.
 fn changed(event: &Event) -> Option<(News, Option<Bytes>)> {
     let (parent, name) = znode_of_key(&event.kv.key)?;
-    // One revision may make a node and write it again.
+    // Use the version, because one revision may both create and update a node.
     let is_new = event.kv.version == 1;
     let change = match (event.deleted, is_new) {
         (true, _) => Change::Deleted,
@@ -123,7 +124,7 @@ fn changed(event: &Event) -> Option<(News, Option<Bytes>)> {
     Some((News { change, path: join_path(parent, name) }, above))
 }
 
-/// Which of these nodes a change of a key concerns.
+/// Returns the entries of `nodes` that a key event affects.
 pub fn concerned<'n>(
     event: &Event,
     nodes: &'n BTreeSet<(Of, Bytes)>,
@@ -137,12 +138,12 @@ pub fn concerned<'n>(
     all.into_iter().flatten().filter_map(|node| nodes.get(&node))
 }
 
-/// See the file's header.
+/// All watches of a server.
 #[derive(Default)]
 pub struct Watches {
     by_node: HashMap<(Of, Bytes), BTreeMap<Client, Watch>>,
     by_client: HashMap<Client, BTreeSet<(Of, Bytes)>>,
-    /// Those that are told of what is below their nodes: without any, nobody looks for them.
+    /// Number of recursive watches. While it is 0, ancestors are not searched.
     below: usize,
     /// The total length of the paths that each client watches.
     path_bytes: HashMap<Client, usize>,
@@ -151,9 +152,9 @@ pub struct Watches {
 }
 
 impl Watches {
-    /// Watches a node from behind this revision on.
+    /// Adds a watch for changes after revision `seen`.
     pub fn add(&mut self, client: Client, of: Of, path: &Bytes, mode: Mode, seen: i64) {
-        // Its own copy: the request's path is a piece of what brought it.
+        // Copy, because the path is a slice of the request buffer.
         let node = (of, Bytes::copy_from_slice(path));
         if self.by_client.entry(client).or_default().insert(node.clone()) {
             *self.path_bytes.entry(client).or_default() += path.len();
@@ -168,13 +169,13 @@ impl Watches {
         self.below += usize::from(!was_below && watch.below.is_some());
     }
 
-    /// Whether a client watches a node so (`None`: in any way).
+    /// Returns whether a client has a watch in this mode (`None` for any).
     pub fn has(&self, client: Client, of: Of, path: &Bytes, mode: Option<Mode>) -> bool {
         let watch = self.by_node.get(&(of, path.clone())).and_then(|clients| clients.get(&client));
         watch.is_some_and(|watch| watch.has(mode))
     }
 
-    /// Ends that.
+    /// Removes a client's watch in this mode (`None` for all).
     pub fn end(&mut self, client: Client, of: Of, path: &Bytes, mode: Option<Mode>) {
         let node = (of, path.clone());
         let watch = self.by_node.get_mut(&node).and_then(|clients| clients.get_mut(&client));
@@ -214,17 +215,17 @@ impl Watches {
         WATCH_MEMORY.check(self.memory)
     }
 
-    /// How many nodes a client watches.
+    /// Returns a client's number of watches.
     pub fn count(&self, client: Client) -> usize {
         self.by_client.get(&client).map_or(0, BTreeSet::len)
     }
 
-    /// How many all watch.
+    /// Returns the total number of watches.
     pub fn len(&self) -> usize {
         self.by_client.values().map(BTreeSet::len).sum()
     }
 
-    /// A client has gone.
+    /// Removes all of a client's watches.
     pub fn remove(&mut self, client: Client) {
         for node in self.by_client.remove(&client).unwrap_or_default() {
             self.below -= usize::from(self.has(client, node.0, &node.1, Some(Mode::Below)));
@@ -233,13 +234,13 @@ impl Watches {
         self.path_bytes.remove(&client);
     }
 
-    /// Who is told what of one change of a key, in this order.
+    /// Returns the watch events for one key event, in delivery order, with their recipients.
     pub fn tell(&mut self, revision: i64, event: &Event) -> Vec<(News, BTreeSet<Client>)> {
         let Some((news, parent)) = changed(event) else { return Vec::new() };
         let mut told = self.fire(Of::Node, &news.path, revision);
         self.tell_above(&news.path, revision, &mut told);
         if news.change == Change::Deleted {
-            // Whoever watches both is told once.
+            // A client with both watch types gets one event.
             told.append(&mut self.fire(Of::Children, &news.path, revision));
         }
         let mut all = vec![(news, told)];
@@ -251,7 +252,7 @@ impl Watches {
         all
     }
 
-    /// Those who are told of all that is below a node above this one.
+    /// Adds the clients with recursive watches on ancestors of `path`.
     fn tell_above(&self, path: &Bytes, revision: i64, told: &mut BTreeSet<Client>) {
         let mut rest = &path[..];
         while self.below > 0
@@ -265,7 +266,7 @@ impl Watches {
         }
     }
 
-    /// Takes what has told its one change.
+    /// Fires a node's watches, removes spent ones, and returns the clients to notify.
     fn fire(&mut self, of: Of, path: &Bytes, revision: i64) -> BTreeSet<Client> {
         let node = (of, path.clone());
         let Some(clients) = self.by_node.get_mut(&node) else { return BTreeSet::new() };

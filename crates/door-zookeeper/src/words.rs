@@ -1,17 +1,18 @@
-//! The four letters that operators send in place of a first message.
+//! ZooKeeper's four-letter commands, sent in place of a connect request.
 
 use crate::server::Inner;
 use synod_services::znode::{self, Tree};
 
-/// The version whose protocol this is: clients look at it for what they may ask.
+/// The emulated ZooKeeper version. Clients select features by it.
 pub const ZOOKEEPER_VERSION: &str = "3.9.6";
 
-/// Whether a connection begins with a word: no message is as long as one would be.
+/// Returns whether a connection starts with a four-letter command. Read as a length, one would
+/// exceed any message.
 pub fn is_word(head: [u8; 4]) -> bool {
     head.iter().all(u8::is_ascii_lowercase)
 }
 
-/// The answer to a word.
+/// Returns the response to a four-letter command.
 pub fn answer(server: &Inner, word: [u8; 4]) -> String {
     let version =
         format!("{ZOOKEEPER_VERSION}-synod, built on Synod {}", env!("CARGO_PKG_VERSION"));
