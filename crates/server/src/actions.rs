@@ -1,9 +1,11 @@
-//! What people can have done from the console: `POST /synod/action/WHAT?name=NAME`.
+//! Console actions: `POST /synod/action/WHAT?name=NAME`.
 //!
 //! **Invariants**
-//! - An action needs the right that its command needs. Jobs are written in the name of who asks.
-//! - No page of another origin can ask for one, whatever `cors` says: it has to carry [`MARK`], and a
-//!   browser sends that header to another origin only if the server allows it, which none does.
+//! - An action requires the same permission as its command. Jobs are written on behalf of the
+//!   caller.
+//! - Cross-origin pages cannot trigger an action, whatever `cors` says. The request must carry
+//!   [`MARK`], and browsers send that header cross-origin only if the server allows it, which none
+//!   does.
 
 use crate::Outcome;
 use crate::monitor::members_job;
@@ -21,18 +23,19 @@ use synod_mvcc::Right;
 
 const PAGE: &str = "/synod/action/";
 const MARK: &str = "synod-action";
-/// Those about jobs. The only other one is `lead`.
+/// Job actions. The only other action is `lead`.
 const OF_JOBS: [&str; 4] = ["stop", "restart", "drain", "undrain"];
-/// A restart waits for tasks that are killed only five seconds after they were asked to end.
+/// Action timeout. A restart waits for tasks, which have five seconds to stop before they are
+/// killed.
 const DONE_WITHIN: Duration = Duration::from_secs(8);
 const ANSWER_BYTES_MAX: usize = 4 << 10;
 
-/// The actions of a node.
+/// A node's handler for console actions.
 #[derive(Clone)]
 pub(crate) struct Actions {
     handle: Handle,
     settings: Arc<Settings>,
-    /// There once the front is open.
+    /// In-process connection to the APIs, set once the listeners are open.
     inside: Arc<OnceLock<Inside>>,
 }
 
@@ -45,7 +48,7 @@ fn needs(request: &Request) -> Need {
 }
 
 impl Actions {
-    /// Adds them.
+    /// Registers the action routes.
     pub fn route(front: &mut Front, handle: &Handle, settings: &Settings) -> Actions {
         let (handle, settings) = (handle.clone(), Arc::new(settings.clone()));
         let actions = Actions { handle, settings, inside: Arc::default() };
@@ -63,7 +66,7 @@ impl Actions {
         actions
     }
 
-    /// From now on they reach the node's APIs.
+    /// Connects the actions to the node's APIs.
     pub fn open(&self, inside: Inside) {
         let _ = self.inside.set(inside);
     }
@@ -104,7 +107,7 @@ impl Actions {
     async fn of_jobs(&self, what: &str, name: &str, caller: Caller) -> Outcome {
         let inside = self.inside.get().ok_or("this node is still starting")?.clone();
         let access = Access::default().with_inside(move || inside.connect_for(&caller));
-        // The address is not dialled.
+        // The address is a placeholder and is never dialed.
         let client = Client::connect_as(["localhost:1"], &access).await;
         let jobs = Jobs::new(client.map_err(|e| e.to_string())?);
         let done = match what {
@@ -115,7 +118,7 @@ impl Actions {
         done.map_err(|e| e.to_string())
     }
 
-    /// Only the leader can hand over, and a browser reaches only this node.
+    /// Forwards a leadership transfer to the leader, since the browser reaches only this node.
     async fn lead(&self, name: &str) -> Outcome {
         let members = self.handle.published().members().clone();
         let to = members.values().find(|member| member.name == name);

@@ -1,5 +1,5 @@
-//! What listens, and for whom. The listeners, the lines of the log at the start, the warning about
-//! open addresses and the manual's table come from here.
+//! Listen addresses and who may use them. This is the source for the listeners, the startup log,
+//! the warning about open addresses and the manual's table.
 
 use crate::Outcome;
 use crate::places::{addresses, socket_file, urls};
@@ -9,15 +9,15 @@ use std::sync::Arc;
 use synod_http::{Listen, Serves};
 use synod_net::{Tls, TlsOptions};
 
-/// A kind of address.
+/// A kind of listen address.
 pub struct Kind {
-    /// Its setting, or the command and its flag.
+    /// The setting, or the command and flag, that configures it.
     pub setting: &'static str,
-    /// Its port, if nobody says another.
+    /// Default port.
     pub port: &'static str,
-    /// What it answers.
+    /// The APIs served.
     pub serves: &'static str,
-    /// To whom.
+    /// The clients admitted.
     pub whom: &'static str,
 }
 
@@ -28,7 +28,7 @@ const PEERS: &str = "listen-peer-urls";
 const OBJECTS: &str = "listen-s3-urls";
 const ZOOKEEPER: &str = "listen-zookeeper-urls";
 
-/// All that Synod listens on.
+/// All kinds of addresses that Synod listens on.
 pub const KINDS: [Kind; 12] = [
     Kind {
         setting: CLIENTS,
@@ -106,10 +106,10 @@ pub const KINDS: [Kind; 12] = [
     },
 ];
 
-/// What monitoring may see that shows nothing about keys.
+/// Paths served on metrics addresses. They reveal nothing about keys.
 const HARMLESS: &[&str] = &["/metrics", "/health", "/livez", "/livez/", "/readyz", "/readyz/"];
 
-/// To whom an address of this node answers everything.
+/// The clients that have full access through an address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Whom {
     Users,
@@ -135,7 +135,7 @@ impl Whom {
     }
 }
 
-/// Says what is served here, and to whom.
+/// Logs each listen address and who may use it.
 pub fn tell(settings: &Settings, listening: &[Listen], are_users: bool) {
     for listen in listening {
         let whom = match listen.serves {
@@ -165,14 +165,14 @@ fn told(setting: &str, address: &str, whom: &str) {
     tracing::info!(setting, address, whom, "listening");
 }
 
-/// Whether whoever reaches a peers' address can speak as a member.
+/// Returns whether anyone who reaches a peer address can impersonate a member.
 fn is_peer_open(settings: &Settings) -> bool {
     let is_plain = urls(&settings.listen_peer_urls).iter().any(|url| url.starts_with("http://"));
     is_plain || settings.peer_auto_tls || settings.allow_plain
 }
 
-/// Addresses at which everybody may read and write, though nobody has asked for it: others than this
-/// machine's own reach them, or another address asks who comes.
+/// Returns the addresses that unintentionally give everyone read and write access: those reachable
+/// from other machines, or open while another address requires authentication.
 pub fn open_to_everybody(
     settings: &Settings,
     listening: &[Listen],
@@ -197,7 +197,7 @@ pub fn open_to_everybody(
     found
 }
 
-/// The certificates that settings name, if they do.
+/// Loads the TLS configuration, if certificates are configured.
 fn tls(what: &str, options: TlsOptions) -> Outcome<Option<Arc<Tls>>> {
     let given = |path: &PathBuf| !path.as_os_str().is_empty();
     match (given(&options.cert), given(&options.key)) {
@@ -211,7 +211,7 @@ fn tls(what: &str, options: TlsOptions) -> Outcome<Option<Arc<Tls>>> {
 }
 
 impl Settings {
-    /// Where clients reach this node, and with what certificates.
+    /// Returns the client listeners and their TLS configuration.
     pub fn listen(&self) -> Outcome<Vec<Listen>> {
         let mut on_ports = urls(&self.listen_client_urls);
         on_ports.retain(|url| socket_file(url).is_none());
@@ -222,23 +222,23 @@ impl Settings {
         ])
     }
 
-    /// The files by which programs of this machine reach it.
+    /// Returns the Unix sockets for local clients.
     pub fn socket_files(&self) -> Vec<PathBuf> {
         urls(&self.listen_client_urls).iter().filter_map(|url| socket_file(url)).collect()
     }
 
-    /// Whether every `https://` address for clients refuses those who show no certificate.
+    /// Returns whether every `https://` client address requires a client certificate.
     fn demands_certificates(&self) -> bool {
         let ca = &self.trusted_ca_file;
         !ca.as_os_str().is_empty() && *ca != self.cluster_file && !self.allow_plain
     }
 
-    /// The same for objects.
+    /// Returns the S3 listeners.
     pub fn listen_s3(&self) -> Outcome<Vec<Listen>> {
         self.listen_on(&[(OBJECTS, &self.listen_s3_urls, Serves::All)])
     }
 
-    /// The same for ZooKeeper's clients.
+    /// Returns the ZooKeeper listeners.
     pub fn listen_zookeeper(&self) -> Outcome<Vec<Listen>> {
         self.listen_on(&[(ZOOKEEPER, &self.listen_zookeeper_urls, Serves::All)])
     }
@@ -276,7 +276,7 @@ impl Settings {
         Ok(all)
     }
 
-    /// With what certificates members speak to each other.
+    /// Returns the TLS configuration for peer connections.
     pub(crate) fn peer_tls(&self) -> Outcome<Option<Arc<Tls>>> {
         let secure = urls(&self.listen_peer_urls).iter().any(|url| url.starts_with("https://"));
         let (cert, key) = (&self.peer_client_cert_file, &self.peer_client_key_file);

@@ -1,4 +1,4 @@
-//! The alerts of all members in one answer: each evaluates rules of its own.
+//! Merges the alerts of all members, each of which evaluates its own rules.
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use synod_console::Ask;
 use synod_door_prom::Peer;
 
-/// Prometheus's page. With [`ALL`] in its query the other members are asked, too.
+/// Prometheus's alerts endpoint. With [`ALL`] in the query, it includes the other members' alerts.
 const PAGE: &str = "/api/v1/alerts";
 const ALL: &str = "nodes=all";
 
@@ -16,7 +16,7 @@ pub(crate) fn are_asked_for(uri: &http::Uri) -> bool {
     uri.path() == PAGE && uri.query().is_some_and(|query| query.split('&').any(|pair| pair == ALL))
 }
 
-/// Adds those of the others to this node's answer.
+/// Adds the other members' alerts to this node's response.
 pub(crate) async fn of_all(
     own: (&str, Response<Bytes>),
     others: Vec<Peer>,
@@ -33,7 +33,8 @@ pub(crate) async fn of_all(
     response
 }
 
-/// Each alert once, with the `nodes` that have it. It fires if it does so on one of them.
+/// Deduplicates alerts and lists the `nodes` that have each. An alert fires if it fires on any
+/// node.
 fn merged<'a>(answers: impl Iterator<Item = (&'a str, Option<Bytes>)>) -> Value {
     let (mut alerts, mut warnings) = (BTreeMap::<String, (Value, Vec<&str>)>::new(), Vec::new());
     for (node, answer) in answers {

@@ -1,5 +1,5 @@
-//! A proxy tells the cluster what its services have to do: their sizes follow open requests and latency,
-//! and an update goes back by its errors.
+//! Reports a proxy's load to the cluster. Autoscaling uses open requests and latency, and errors
+//! trigger the rollback of a rollout.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -9,30 +9,31 @@ use synod_diagnose::EXPOSED_PROXIES;
 use synod_jobs::{Answers, BalancerLoad, Latency};
 use synod_proxy::{Directory, Traffic};
 
-/// How often requests are counted, and how many counts are kept.
+/// Sampling interval and number of samples kept.
 const COUNT_EVERY: Duration = Duration::from_millis(500);
 const COUNTS: usize = 60;
-/// A latency is that of so many of them, and of so many answers at least.
+/// Samples in the latency window, and the minimum number of responses in it.
 const LATENCY_COUNTS: usize = 30;
 const ANSWERS_MIN: u64 = 20;
-/// The cluster is told after so many counts, if something has changed; and sooner of errors in an update.
+/// Samples between reports if the load changed, and if errors occur during a rollout.
 const TELL_AFTER: usize = 10;
 const TELL_ERRORS_AFTER: usize = 2;
-/// Fewer errors show nothing. A balancer sends an instance nothing more after so many in a row.
+/// Minimum errors to report an instance as failing. The balancer ejects an instance after this many
+/// in a row.
 const ERRORS_MIN: u64 = 5;
-/// Instances of one service whose errors are told of.
+/// Maximum failing instances reported per service.
 const FAILING_MAX: usize = 5;
-/// What has changed by less is not told.
+/// Relative change below which no report is sent.
 const SAME: f64 = 0.05;
-/// How long the cluster keeps what a proxy has told that gives no sign of life.
+/// Time for which the cluster keeps the report of an unresponsive proxy.
 const TTL: Duration = Duration::from_secs(15);
-/// Pause after the cluster was not reached, and after it said no.
+/// Retry delays after the cluster was unreachable, and after it rejected a report.
 const AFTER_FAILURE: Duration = Duration::from_secs(1);
 const AFTER_REFUSAL: Duration = Duration::from_secs(60);
-/// Services that one proxy tells of, those with the most open requests first.
+/// Maximum services per report, preferring those with the most open requests.
 const SERVICES_MAX: usize = 1_000;
 
-/// The last counts, each with the time that it is of.
+/// Recent samples, each with the duration that it covers.
 #[derive(Default)]
 struct Counts(VecDeque<(Duration, BTreeMap<String, Traffic>)>);
 
@@ -48,7 +49,7 @@ impl Counts {
         }
     }
 
-    /// Whether a request of the last so many counts has failed while its service was updated.
+    /// Returns whether a request failed during a rollout in the last `counts` samples.
     fn has_errors(&self, counts: usize) -> bool {
         let all = self.0.iter().rev().take(counts).flat_map(|(_, all)| all.values());
         all.flat_map(|traffic| traffic.versions.values()).any(|(_, failed)| *failed > 0)
@@ -119,8 +120,8 @@ fn differs(old: &BalancerLoad, new: &BalancerLoad) -> bool {
         || old.latency.values().zip(new.latency.values()).any(slower)
 }
 
-/// Tells it for as long as this is polled. `name`: where the proxy listens. `exposed`: the address
-/// that `synod doctor` is to warn about.
+/// Reports load for as long as the future is polled. `name` is the proxy's listen address, and
+/// `exposed` an address that `synod doctor` should warn about.
 pub(crate) async fn tell(
     client: &Client,
     directory: &Directory,
@@ -147,7 +148,7 @@ pub(crate) async fn tell(
     }
 }
 
-/// The same for one session; why that came to its end.
+/// Reports load within one session, and returns the error that ended it.
 async fn live(
     client: &Client,
     directory: &Directory,
@@ -164,12 +165,12 @@ async fn live(
         let key = format!("{EXPOSED_PROXIES}{}", session.id());
         let put = Change::Put(key, address.to_string().into(), session.id());
         match client.write_if(Vec::new(), vec![put], None).await {
-            // The proxy's user may still have the right to report its load.
+            // The proxy's user may still be permitted to report load.
             Ok(_) | Err(Error::Refused(_)) => {}
             Err(e) => return e,
         }
     }
-    // What was counted without a session is of no known time.
+    // Discard traffic counted without a session, since its time span is unknown.
     directory.traffic();
     let (mut told, mut counted) = (None, Instant::now());
     loop {
@@ -191,7 +192,7 @@ async fn live(
         if told.as_ref().is_some_and(|told| !differs(told, &load)) {
             continue;
         }
-        // Two on one machine may listen at the same address of different networks.
+        // Proxies in different networks may share a listen address.
         let name = format!("{name}/{}", session.id());
         match load.tell(client, &name, session.id()).await {
             Ok(()) => told = Some(load),

@@ -1,10 +1,10 @@
-//! Whether a node that was never a member may become one with these settings.
+//! Validates the settings for a node's first start.
 
 use crate::Outcome;
 use crate::settings::{Settings, addresses, members, urls};
 use std::collections::BTreeSet;
 
-/// Refuses to begin anew where that cannot be meant.
+/// Rejects a first start whose settings must be a mistake.
 pub(crate) fn check(settings: &Settings) -> Outcome {
     let folder = &settings.data_dir;
     if folder.join("member.json").exists() {
@@ -28,8 +28,7 @@ pub(crate) fn check(settings: &Settings) -> Outcome {
     agree(settings)
 }
 
-/// The others call this node where the initial cluster says, and it tells them where it is: the two
-/// must be one place.
+/// Checks that this node's URLs in the initial cluster match its advertised peer URLs.
 fn agree(settings: &Settings) -> Outcome {
     let cluster = members(&settings.initial_cluster)?;
     let listed = cluster.iter().filter(|(name, _)| *name == settings.name);

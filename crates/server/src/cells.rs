@@ -1,4 +1,4 @@
-//! The addresses of cells that have their own.
+//! Listeners for cells that have their own ports.
 
 use crate::guard::guard;
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,13 +7,13 @@ use synod_door_etcd::{Etcd, api_of_cell, needs};
 use synod_host::Handle;
 use synod_http::{Front, Limits, Listen, Serving};
 
-/// Between two looks at the directory, if nobody says that it has changed.
+/// Interval for polling the cell directory without a change notification.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// The same while a new cell's member starts here.
+/// Polling interval while a new cell's local member is starting.
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
-/// Opens and closes them as the directory says, for as long as the node runs. `listening` is
-/// where it serves all cells.
+/// Opens and closes listeners to match the cell directory while the node runs. `listening` holds
+/// the node's main client listeners.
 pub async fn listen(
     handle: Handle,
     door: Etcd,
@@ -21,7 +21,7 @@ pub async fn listen(
     (cors, open_metrics): (Vec<String>, bool),
     limits: Limits,
 ) {
-    // By the cell's number: by how much its ports are higher.
+    // Port offset and listener by cell number.
     let mut open: BTreeMap<u32, (u16, Serving)> = BTreeMap::new();
     let mut told = BTreeSet::new();
     let mut changes = door.keyspace().changes();
@@ -50,7 +50,7 @@ pub async fn listen(
                 listening.iter().filter_map(|l| higher(l, cell.port_offset)).collect();
             match front.serve(&own, limits).await {
                 Ok(serving) => drop(open.insert(cell.number, (cell.port_offset, serving))),
-                // Whoever has the address may leave it.
+                // Keep retrying: the port may become free.
                 Err(e) if told.insert(cell.number) => {
                     tracing::error!(cell = cell.number, error = %e, "a cell has no addresses here yet");
                 }

@@ -1,4 +1,4 @@
-//! What the timeline of changes learns from the parts that the console does not know.
+//! Inputs to the change timeline from components that the console does not depend on.
 
 use crate::job_load;
 use crate::settings::Settings;
@@ -10,19 +10,20 @@ use synod_host::Handle;
 use synod_jobs::JobRecord;
 use synod_mvcc::RangeRequest;
 
-/// Where the object store has a key for each bucket.
+/// Key prefix of the object store's buckets.
 const BUCKETS: &str = "synod/s3/bucket/";
-/// Keys that are read of one kind.
+/// Maximum keys read per kind.
 const KEYS_MAX: i64 = 5_000;
 
-/// A node's settings, as they are compared with those of its next start.
+/// Returns a node's settings in the form that is compared across restarts.
 pub(crate) fn settings(settings: &Settings) -> BTreeMap<String, String> {
     let all = serde_json::to_value(settings).unwrap_or_default();
     let all = all.as_object().into_iter().flatten();
     all.map(|(name, value)| (name.clone(), synod_console::setting(value))).collect()
 }
 
-/// Routes, buckets, deployments and drains, as this node has them. A kind that cannot be read is left out.
+/// Returns this node's view of routes, buckets, deployments and drains, omitting kinds that cannot
+/// be read.
 pub(crate) fn things(handle: &Handle) -> Things {
     let below = |prefix: &str| {
         let range = prefix_range(prefix.as_bytes());
@@ -44,7 +45,7 @@ pub(crate) fn things(handle: &Handle) -> Things {
     all
 }
 
-/// Without its command, which needs the right to see jobs.
+/// Summarizes a deployment without its command, which requires permission to see jobs.
 fn deployment(record: &JobRecord) -> String {
     match record.stopped {
         true => "stopped".into(),

@@ -1,13 +1,13 @@
-//! How a request says who asks: a token, a password, or the connection's certificate.
+//! Parses a request's token or password.
 
 use base64::Engine;
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 
-/// What a request says of its sender.
+/// The credentials in a request's headers.
 #[derive(PartialEq, Eq)]
 pub(crate) enum Credentials {
-    /// Nothing.
+    /// No credentials.
     None,
     /// A token.
     Token(String),
@@ -15,8 +15,8 @@ pub(crate) enum Credentials {
     Password(String, String),
 }
 
-/// As etcd's clients say it (`token`, or `authorization` with or without `Bearer`), and as
-/// HTTP's do.
+/// Parses etcd-style credentials (`token`, or `authorization` with or without `Bearer`) and HTTP
+/// Basic authentication.
 pub(crate) fn credentials(headers: &HeaderMap) -> Credentials {
     let text = |name: &str| headers.get(name)?.to_str().ok().map(str::trim);
     let Some(value) = text("token").or_else(|| text(AUTHORIZATION.as_str())) else {

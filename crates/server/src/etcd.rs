@@ -1,8 +1,7 @@
-//! `synod etcd`: etcd's own flags and `ETCD_*` variables, so that a script or
-//! unit file that starts etcd starts Synod. Every flag of etcd 3.5 to 3.7 is acted on,
-//! or accepted with one logged line that it has no effect here, or refused
-//! because ignoring it would be unsafe. [`FLAGS`] is the table; `docs/reference/etcd-flags.md`
-//! is written from it by a test.
+//! `synod etcd`: accepts etcd's flags and `ETCD_*` variables, so that scripts and unit files for
+//! etcd can start Synod. Every flag of etcd 3.5 to 3.7 is applied, ignored with a log message, or
+//! rejected because ignoring it would be unsafe. [`FLAGS`] is the table, from which a test
+//! generates `docs/reference/etcd-flags.md`.
 
 use crate::Outcome;
 use crate::etcd_file::EtcdFile;
@@ -14,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use synod_door_etcd::ETCD_VERSION;
 
-/// etcd's quota where none is given, or 0.
+/// etcd's default quota, also selected by 0.
 const QUOTA_BYTES: u64 = 2 << 30;
 
 fn help() -> String {
@@ -31,7 +30,7 @@ fn help() -> String {
     text
 }
 
-/// `synod etcd`. `known`: the variables that a command of ours reads.
+/// Runs `synod etcd`. `known` lists the variables that Synod's commands read.
 pub fn run(args: &[String], known: &BTreeSet<String>) -> Outcome {
     if args.iter().any(|a| matches!(a.as_str(), "--version" | "-version")) {
         println!("etcd Version: {ETCD_VERSION}");
@@ -53,7 +52,7 @@ pub fn run(args: &[String], known: &BTreeSet<String>) -> Outcome {
     }
     let (settings, notes) = settings(&given)?;
     node::start_logging(&settings)?;
-    // etcd takes this one as leave to run on a machine that it was not tried on.
+    // etcd reads this variable to allow unsupported architectures.
     let more = ["UNSUPPORTED_ARCH"];
     let flags = FLAGS.iter().map(|(name, _, _)| (*name).to_owned());
     let before = FLAGS.iter().map(|(name, _, _)| format!("experimental-{name}"));
@@ -71,7 +70,7 @@ fn variable(flag: &str) -> String {
     format!("ETCD_{}", flag.replace('-', "_").to_uppercase())
 }
 
-/// Variables that are texts: no flag of etcd's takes anything else.
+/// Keeps only UTF-8 variables, since no etcd flag takes anything else.
 fn texts(
     vars: impl Iterator<Item = (OsString, OsString)>,
 ) -> impl Iterator<Item = (String, String)> {
@@ -81,7 +80,7 @@ fn texts(
 fn from_environment(
     vars: impl Iterator<Item = (String, String)>,
 ) -> BTreeMap<&'static str, String> {
-    // As in etcd, what is set to nothing is not set.
+    // As in etcd, an empty value counts as unset.
     let vars: BTreeMap<String, String> = vars.filter(|(_, value)| !value.is_empty()).collect();
     let value = |name: &str| vars.get(&variable(name)).cloned();
     let named = FLAGS.iter().filter_map(|(name, _, _)| {
@@ -91,7 +90,7 @@ fn from_environment(
     named.collect()
 }
 
-/// A flag, by its present name or by that which it had while it was experimental.
+/// Looks up a flag by its current or former `experimental-` name.
 pub(crate) fn known(name: &str) -> Option<&'static (&'static str, &'static str, Fate)> {
     let find = |name: &str| FLAGS.iter().find(|(known, _, _)| *known == name);
     find(name).or_else(|| find(name.strip_prefix("experimental-")?))
@@ -127,10 +126,10 @@ fn from_flags(args: &[String]) -> Outcome<BTreeMap<&'static str, String>> {
     Ok(given)
 }
 
-/// Flags without effect, each with the reason.
+/// Ignored flags, each with the reason.
 type Notes = Vec<(&'static str, &'static str)>;
 
-/// Yes or no, in all words that Go's programs take for it.
+/// Parses a boolean as Go does.
 fn is_yes(name: &str, value: &str) -> Outcome<bool> {
     match value {
         "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(true),
@@ -139,12 +138,12 @@ fn is_yes(name: &str, value: &str) -> Outcome<bool> {
     }
 }
 
-/// Whether a flag is a switch.
+/// Returns whether a flag with this default is boolean.
 fn is_switch(default: &str) -> bool {
     matches!(default, "true" | "false")
 }
 
-/// Settings of a node, and flags without effect with the reason.
+/// Converts etcd flags to node settings, and lists the ignored flags.
 fn settings(given: &BTreeMap<&'static str, String>) -> Outcome<(Settings, Notes)> {
     let mut given = given.clone();
     for (name, ..) in FLAGS.iter().filter(|(_, default, _)| is_switch(default)) {
@@ -178,7 +177,7 @@ fn settings(given: &BTreeMap<&'static str, String>) -> Outcome<(Settings, Notes)
     partial.initial_cluster_token.get_or_insert_with(|| "etcd-cluster".into());
     let mut settings = partial.over(PartialSettings::default());
     if let Some((advertise, listen)) = settings.not_advertised() {
-        // etcd's words, which it has for any address.
+        // etcd's message, though etcd gives it for any listen address.
         return Err(format!("--{advertise} is required when --{listen} is set explicitly"));
     }
     settings.complete();
@@ -186,7 +185,7 @@ fn settings(given: &BTreeMap<&'static str, String>) -> Outcome<(Settings, Notes)
     Ok((settings, notes))
 }
 
-/// Certificates; `false`: the flag is about something else.
+/// Applies a TLS flag. Returns `false` for other flags.
 fn act_on_tls(
     p: &mut PartialSettings,
     name: &str,
@@ -257,7 +256,7 @@ fn act(
         "quota-backend-bytes" => {
             let bytes: i64 =
                 value.parse().map_err(|_| format!("--{name}: {value:?} is not a number"))?;
-            // Negative: none, which is 0 among our settings.
+            // Negative means no quota, which is 0 in Synod's settings.
             p.quota_bytes = match bytes {
                 0 => Some(QUOTA_BYTES),
                 bytes => Some(bytes.max(0) as u64),
@@ -307,7 +306,7 @@ fn act(
             if given.get("auto-compaction-mode").is_some_and(|mode| mode == "revision") {
                 p.auto_compaction_revisions = Some(number()?);
             } else {
-                // A bare number means hours. A part of a second is not "never".
+                // A bare number means hours. Round up, because 0 seconds means never.
                 let ms = match value.parse::<u64>() {
                     Ok(hours) => hours.saturating_mul(3_600_000),
                     Err(_) => duration_ms(name, value)?,
@@ -327,7 +326,7 @@ fn log_level(value: &str) -> String {
     }
 }
 
-/// Go's durations: `1h30m`, `10m`, `500ms`.
+/// Parses a Go duration, such as `1h30m` or `500ms`, into milliseconds.
 pub(crate) fn duration_ms(name: &str, text: &str) -> Outcome<u64> {
     let bad = || format!("--{name}: {text:?} is not a duration such as 10m or 1h30m");
     let mut rest = text;
@@ -349,7 +348,7 @@ pub(crate) fn duration_ms(name: &str, text: &str) -> Outcome<u64> {
             };
         rest = &rest[unit_end..];
     }
-    // What is shorter than one is not 0, which often means never.
+    // Do not round a nonzero duration down to 0, which often means never.
     Ok((total as u64).max(u64::from(total > 0.0)))
 }
 

@@ -1,4 +1,4 @@
-//! etcd's configuration file: YAML with the names of its flags, some of them in sections.
+//! etcd's configuration file: YAML keyed by flag names, some of them nested in sections.
 
 use crate::Outcome;
 use crate::etcd::known;
@@ -7,25 +7,25 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use synod_base::text_of;
 
-/// Sections, and what stands before their names on a command line: in most cases, and before
-/// those that begin with `allowed`.
+/// Each section with its flag prefixes: the default one, and the one for keys that start with
+/// `allowed`.
 const SECTIONS: [(&str, &str, &str); 3] = [
     ("client-transport-security", "", "client-cert-"),
     ("peer-transport-security", "peer-", "peer-cert-"),
     ("socket-options", "socket-", "socket-"),
 ];
 
-/// What a file says.
+/// A parsed configuration file.
 #[derive(Debug, PartialEq, Eq, Default)]
 pub(crate) struct EtcdFile {
     /// Flags with their values.
     pub given: BTreeMap<&'static str, String>,
-    /// Names that are no flags: etcd passes over them.
+    /// Unknown keys, which etcd ignores.
     pub unknown: Vec<String>,
 }
 
 impl EtcdFile {
-    /// Reads it.
+    /// Reads and parses the file.
     pub fn read(path: &Path) -> Outcome<EtcdFile> {
         let wrong = |why: String| format!("--config-file {}: {why}", path.display());
         let bytes = std::fs::read(path).map_err(|e| wrong(e.to_string()))?;
@@ -39,12 +39,12 @@ impl EtcdFile {
         for (name, value) in all.unwrap_or_default() {
             let section = SECTIONS.iter().find(|(section, _, _)| *section == name);
             match (section, value) {
-                // As in etcd, what is set to nothing is not set.
+                // As in etcd, a null value counts as unset.
                 (_, Value::Null) => {}
                 (Some((_, before, allowed)), Value::Object(all)) => {
                     for (inner, value) in &all {
                         let before = if inner.starts_with("allowed") { allowed } else { before };
-                        // It may be there to keep somebody out.
+                        // Do not ignore an unknown key here: it may be meant to restrict access.
                         if !file.enter(&format!("{before}{inner}"), value) {
                             return Err(format!("{name}: {inner} is not known here"));
                         }
@@ -64,7 +64,7 @@ impl EtcdFile {
         Ok(file)
     }
 
-    /// Notes a value; `false`: there is no such flag.
+    /// Records a flag's value. Returns `false` for an unknown flag.
     fn enter(&mut self, name: &str, value: &Value) -> bool {
         let Some((name, default, _)) = known(name) else { return false };
         let words = match value {

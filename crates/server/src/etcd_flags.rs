@@ -1,13 +1,13 @@
 //! Every flag of etcd 3.5 to 3.7, and what `synod etcd` does with it.
 
-/// What becomes of a flag.
+/// The handling of an etcd flag.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fate {
-    /// Acted on: it is this setting of `synod server`.
+    /// Applied as this setting of `synod server`.
     Acted(&'static str),
-    /// Accepted; it has no effect here, for this reason.
+    /// Accepted but ignored, for this reason.
     NoEffect(&'static str),
-    /// Refused unless it has etcd's default, for this reason.
+    /// Rejected for this reason, unless set to etcd's default.
     Refused(&'static str),
 }
 
@@ -20,7 +20,7 @@ const ONE_JOURNAL: &str = "the journal drops what it does not need by itself";
 const LOGS: &str = "logs go to standard error";
 const HEALTH: &str = "a node looks at its health when it is asked for it";
 
-/// etcd's flags: name, its default, what becomes of it.
+/// etcd's flags: name, default and handling.
 pub(crate) const FLAGS: &[(&str, &str, Fate)] = &[
     ("name", "default", Acted("name")),
     ("data-dir", "NAME.etcd", Acted("data-dir")),

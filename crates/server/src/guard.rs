@@ -1,4 +1,4 @@
-//! Who asks, and whether he may: what every request passes before an API sees it.
+//! Authenticates and authorizes every request before it reaches an API.
 
 use crate::credentials::{Credentials, credentials};
 use std::net::IpAddr;
@@ -8,14 +8,15 @@ use synod_services::access::{Action, Need, UserId, Who, authorize_caller};
 use synod_services::login::{Login, WRONG_PASSWORD};
 use synod_services::{Error, Keyspace, audit};
 
-/// Knows the users of the cluster, and what they may.
+/// A guard backed by the cluster's users and roles.
 pub struct OfUsers {
     keyspace: Keyspace,
     login: Login,
     open_metrics: bool,
 }
 
-/// The guard of a node. With `open_metrics`, everybody may read `/metrics`, whatever he shows.
+/// Creates a node's guard. With `open_metrics`, anyone may read `/metrics`, regardless of
+/// credentials.
 pub fn guard(door: &Etcd, open_metrics: bool) -> OfUsers {
     OfUsers { keyspace: door.keyspace().clone(), login: door.login().clone(), open_metrics }
 }
@@ -24,7 +25,7 @@ fn refusal(why: Error) -> Refusal {
     Refusal(why.kind(), why.to_string())
 }
 
-/// Audits and refuses a wrong password or token, which never reaches the authorizer.
+/// Audits and rejects a wrong password or token, which never reaches the authorizer.
 fn unauthenticated(who: &Who, from: IpAddr, path: &str, why: Error) -> Refusal {
     audit::refused(who, Some(from), path, b"", &format!("{:?}", why.kind()));
     refusal(why)
@@ -42,7 +43,7 @@ impl Guard for OfUsers {
         }
         let (from, action) = (caller.address.ip(), Action::Call(need));
         let certificate = caller.certificate.as_deref();
-        // No token or password makes up for a revoked certificate.
+        // A token or password cannot override a revoked certificate.
         let shown = match certificate.is_some_and(|one| one.is_revoked(&users)) {
             true => Credentials::None,
             false => credentials(request.headers()),
@@ -68,7 +69,7 @@ impl Guard for OfUsers {
             }
             Credentials::None => match certificate {
                 Some(certificate) => certificate.holder(&users),
-                // Nobody, unless the connection is the node's own on behalf of a user.
+                // Anonymous, unless this is an in-process connection on behalf of a user.
                 None => caller.who.clone(),
             },
         };

@@ -1,11 +1,11 @@
-//! The page with all jobs. It lists only the latest, so people can search in all of them.
+//! The job list. It shows only the latest jobs, so filtering runs here over all of them.
 
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use synod_jobs::View;
 
-/// The report, with how many jobs are in each state and which nodes are drained. `find` is a part of the
-/// names that are wanted, and `state` their state; both may be empty.
+/// Returns the job report with counts per state and the drained nodes. `find` filters by name
+/// substring and `state` by state; both may be empty.
 pub(crate) fn report(view: &View, now_ms: u64, find: &str, state: &str) -> Value {
     let mut states = BTreeMap::<&str, usize>::new();
     let report = view.report(now_ms, |record| {

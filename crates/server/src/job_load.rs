@@ -1,5 +1,4 @@
-//! What a node tells of the cluster's jobs, from its own copy of their keys: metrics, a page for
-//! people, and what the diagnosis goes by.
+//! Job status from a node's local replica: metrics, the jobs page, and signals for the diagnosis.
 
 use crate::{job_list, jobs};
 use bytes::Bytes;
@@ -18,14 +17,15 @@ use synod_metrics::{Family, Page, gauge};
 use synod_mvcc::{KeyValue, RangeRequest};
 use synod_schedule::{KINDS, Kind};
 
-/// The page with jobs.
+/// Path of the jobs page.
 pub(crate) const PAGE: &str = "/synod/jobs";
-/// How often the leader looks at all of them.
+/// Interval at which the leader scans all jobs.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// A service that no node could run is down after so long, s: its node may only be restarting.
+/// Seconds after which an unplaceable service counts as down. Before that, its node may just be
+/// restarting.
 const HOPELESS_S: u64 = 15;
 
-/// Families that the leader shows.
+/// Job metrics, exported by the leader.
 pub const METRICS: &[Family] = &[
     gauge("synod_job_nodes", "On a leader: nodes that take jobs."),
     gauge("synod_job_placed", "On a leader: whether a node places jobs."),
@@ -48,18 +48,18 @@ pub const METRICS: &[Family] = &[
     gauge("synod_job_queue_share", "On a leader: what a queue has of the cluster, 0 to 1."),
 ];
 
-/// What is known of jobs.
+/// The result of the last scan.
 #[derive(Clone, Default)]
 struct Known {
     load: Load,
     placed: bool,
 }
 
-/// Looks at the cluster's jobs as long as the node leads.
+/// Scans the cluster's jobs while this node is the leader.
 #[derive(Clone)]
 pub(crate) struct JobLoad(Arc<Mutex<Known>>);
 
-/// All about jobs, as this node has it, and whether somebody places them.
+/// Reads this node's view of all jobs, and whether a scheduler is active.
 pub(crate) fn read(handle: &Handle) -> Option<(View, bool)> {
     let range = prefix_range(JOBS.as_bytes());
     let all = RangeRequest { range, ..RangeRequest::default() };
@@ -75,15 +75,16 @@ pub(crate) fn read(handle: &Handle) -> Option<(View, bool)> {
 }
 
 impl JobLoad {
-    /// Begins to look; call it within a runtime.
+    /// Starts scanning. Must be called within a Tokio runtime.
     pub fn watch(handle: Handle) -> JobLoad {
         let known = Arc::<Mutex<Known>>::default();
         let watched = Arc::downgrade(&known);
         tokio::spawn(async move {
             let (mut seen, mut is_short) = (None, false);
             while let Some(known) = watched.upgrade() {
-                // Ended jobs may be many, and reading them all takes time: not if nothing was written.
-                // But an instance that is not well becomes a fault by time alone.
+                // There may be many finished jobs, so skip the scan if nothing was written. But
+                // keep scanning while an instance is unhealthy, since time alone turns that into a
+                // fault.
                 let revision = handle.leads().then(|| handle.published().revision());
                 if std::mem::replace(&mut seen, revision) != revision || is_short {
                     let handle = handle.clone();
@@ -110,7 +111,7 @@ impl JobLoad {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// For the diagnosis.
+    /// Returns the job signals for the diagnosis.
     pub fn signals(&self) -> Jobs {
         let Known { load, placed } = self.known();
         let is_stuck = |name: &&String| {
@@ -137,7 +138,7 @@ impl JobLoad {
         }
     }
 
-    /// For the page of metrics; nothing as long as there are no jobs here.
+    /// Writes the job metrics, unless there are no job nodes and no waiting tasks.
     pub fn show(&self, page: &mut Page) {
         let Known { load, placed } = self.known();
         if load.nodes == 0 && load.waiting == 0 {
@@ -154,7 +155,7 @@ impl JobLoad {
             page.rows(
                 name,
                 KINDS.map(|kind| {
-                    // Cores and GPUs are known in thousandths.
+                    // Cores and GPUs are stored in thousandths.
                     let unit = if matches!(kind, Kind::Cores | Kind::Gpus) { 1_000.0 } else { 1.0 };
                     (format!("resource=\"{}\"", kind.name()), amounts.get(kind) as f64 / unit)
                 }),
@@ -180,12 +181,12 @@ fn waits_s(load: &Load) -> u64 {
     load.since_ms.map_or(0, |since| now_ms().saturating_sub(since) / 1_000)
 }
 
-/// The job that a request asks for; `None`: all.
+/// Returns the job named in a request, or `None` for all jobs.
 pub(crate) fn asked(request: &Request) -> Option<String> {
     asked_for(request, "job")
 }
 
-/// The page with jobs, as this node knows them.
+/// Registers the jobs page, which shows this node's view.
 pub(crate) fn route(front: &mut Front, handle: Handle) {
     front.route(PAGE, jobs::needs, move |request: Request, _: Caller| {
         let (handle, job) = (handle.clone(), asked(&request));

@@ -1,8 +1,9 @@
-//! The last output of a job's tasks, fetched from the nodes that keep it, for a browser that reaches only
-//! this one.
+//! Fetches the latest output of a job's tasks from their nodes, for a browser that reaches only
+//! this node.
 //!
-//! Whoever may write jobs can name any address as a task's. So this node shows no certificate or token of
-//! its own there, only a ticket for that one run, and passes on only what is marked as a task's output.
+//! Anyone who may write jobs can set a task's address to anything. This node therefore presents no
+//! certificate or token there, only a ticket for that one run, and returns only responses marked as
+//! task output.
 
 use crate::job_load::{asked, read};
 use crate::job_tickets;
@@ -19,16 +20,16 @@ use synod_jobs::output::Stream;
 use synod_services::Keyspace;
 use tokio::io::AsyncReadExt;
 
-/// The page: `?job=NAME`.
+/// Path of the page; takes `?job=NAME`.
 pub(crate) const PAGE: &str = "/synod/job/logs";
-/// Tasks that are shown, and bytes of each of their streams.
+/// Maximum tasks shown, and bytes per output stream.
 const TASKS_MAX: u32 = 12;
 const BYTES_MAX: usize = 4 << 10;
-/// The longest answer that is read, bytes.
+/// Maximum response size in bytes.
 const ANSWER_BYTES_MAX: u64 = 64 << 10;
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
-/// Adds the page, and those for tickets.
+/// Registers the page and the ticket endpoints.
 pub(crate) fn route(front: &mut Front, keyspace: &Keyspace, settings: &Settings) {
     job_tickets::route(front, keyspace);
     let keyspace = keyspace.clone();
@@ -73,7 +74,7 @@ async fn of_task(access: &Access, task: u32, at: &str, query: String) -> Value {
 
 async fn last(access: &Access, at: &str, query: &str, stream: Stream) -> Option<String> {
     let path = format!("{OUTPUT}?{query}&stream={}&last={BYTES_MAX}", stream.name());
-    // In a cluster that issues no tickets, a worker's address has its key.
+    // In a cluster without tickets, a worker's address contains its key.
     let who = access.header_at(at).map_or(String::new(), |who| format!("Authorization: {who}\r\n"));
     let (from, to) = tokio::io::split(access.dial(at, "http/1.1").await.ok()?);
     let bounded = tokio::io::join(from.take(ANSWER_BYTES_MAX), to);

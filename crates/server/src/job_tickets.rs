@@ -31,7 +31,7 @@ pub(crate) fn parameter(request: &Request, name: &str) -> String {
 /// The state on which tickets depend.
 pub(crate) struct Signer {
     has_users: bool,
-    /// The revision of users.
+    /// Revision of the users and roles.
     revision: u64,
     /// Empty if this node cannot open the sealed secrets.
     secret: Bytes,
@@ -81,7 +81,7 @@ fn needs(request: &Request) -> Need {
     }
 }
 
-/// Adds both pages.
+/// Registers the issue and verify endpoints.
 pub(crate) fn route(front: &mut Front, keyspace: &Keyspace) {
     let issuer = keyspace.clone();
     front.route(ISSUE, needs, move |request: Request, _: Caller| {

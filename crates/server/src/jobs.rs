@@ -1,4 +1,4 @@
-//! A node's part in jobs: its agent, and the page with what its tasks wrote.
+//! Runs a node's job agent and serves its tasks' output.
 
 use crate::job_load::PAGE;
 use crate::secure::own_address;
@@ -19,31 +19,32 @@ use synod_jobs::{MachineSettings, NodeSettings, Stop, run_node};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-/// The page with output.
+/// Path of the task output endpoint.
 pub const OUTPUT: &str = "/synod/job/output";
-/// The header that says where in all that was written the answer begins.
+/// Response header with the byte offset at which the returned output starts.
 pub const FROM: &str = "synod-from";
-/// How long tasks may take to end with their node: they are asked to, killed after five
-/// seconds, and their places are given back.
+/// Shutdown timeout: tasks are asked to stop, killed after five seconds, and their placements
+/// released.
 const STOP_WITHIN: Duration = Duration::from_secs(9);
-/// How long the instances of services run without an agent, so that the next one finds them.
+/// Time for which service instances keep running without an agent, so that the next agent can adopt
+/// them.
 const ALONE: Duration = Duration::from_secs(600);
-/// The file that the agent locks, among the folders of tasks.
+/// The agent's lock file, next to the task directories.
 const LOCK: &str = "lock";
 
 fn folder(data_dir: &Path) -> PathBuf {
     data_dir.join("jobs")
 }
 
-/// A node's part in jobs.
+/// A running job agent.
 pub struct Running {
     stop: oneshot::Sender<Stop>,
     task: JoinHandle<()>,
-    /// Another agent with the same folder would take this one's tasks.
+    /// Keeps another agent from adopting the tasks in this directory.
     _lock: File,
 }
 
-/// Why no jobs run where this file can be read.
+/// Returns the error message for running jobs where the cluster file is readable.
 pub(crate) fn exposes(cluster_file: &Path) -> String {
     format!(
         "jobs run as this program's user, who can read {}, and whoever reads that can do everything in the \
@@ -53,7 +54,7 @@ pub(crate) fn exposes(cluster_file: &Path) -> String {
     )
 }
 
-/// Starts it, if the node is to have one.
+/// Starts the node's job agent, if enabled.
 pub fn start(
     settings: &Settings,
     handle: &Handle,
@@ -75,26 +76,26 @@ pub fn start(
     begin(Beginning { name, endpoints: own, access, address, said }, &settings.data_dir).map(Some)
 }
 
-/// With what a node begins to take jobs.
+/// Parameters for starting a job agent.
 pub struct Beginning {
     /// The node's name.
     pub name: String,
-    /// Members of the cluster.
+    /// Endpoints of the cluster's members.
     pub endpoints: Vec<String>,
-    /// How it reaches them.
+    /// TLS settings and credentials for those endpoints.
     pub access: Access,
-    /// Where others read what the jobs write.
+    /// Address at which others read task output.
     pub address: String,
-    /// What it offers, as far as that is not to be found out.
+    /// Configured resources and attributes, which override detection.
     pub said: MachineSettings,
 }
 
-/// Begins to take jobs.
+/// Starts a job agent.
 pub fn begin(node: Beginning, data_dir: &Path) -> Outcome<Running> {
     let folder = folder(data_dir);
     std::fs::create_dir_all(&folder)
         .map_err(|e| format!("cannot make {}: {e}", folder.display()))?;
-    // What a keeper is told of must not depend on where it begins.
+    // Paths passed to a task's shim must not depend on its working directory.
     let folder = folder.canonicalize().map_err(|e| format!("{}: {e}", folder.display()))?;
     let Beginning { name, endpoints, access, address, said } = node;
     let lock = lock(&folder)?;
@@ -132,13 +133,14 @@ fn lock(folder: &Path) -> Outcome<File> {
     }
 }
 
-/// The nodes of `synod up` do, and nobody starts them again.
+/// Returns whether this process dies with its parent, as the nodes of `synod up` do. Nothing
+/// restarts those.
 fn ends_with_parent() -> bool {
     rustix::process::parent_process_death_signal().is_ok_and(|signal| signal.is_some())
 }
 
-/// What `TERM` means for the tasks. Supervisors send it for a restart, too; but nothing outlives the first
-/// process of a container.
+/// Decides what `SIGTERM` means for tasks. Supervisors also send it for a restart, but nothing
+/// outlives a container's PID 1.
 pub(crate) fn terminated() -> Stop {
     match ends_with_parent() || std::process::id() == 1 {
         true => Stop::Ends,
@@ -147,7 +149,7 @@ pub(crate) fn terminated() -> Stop {
 }
 
 impl Running {
-    /// Ends the tasks of this node that are not to run on; they run again elsewhere.
+    /// Stops the agent and the tasks that should not outlive it. Those are rescheduled elsewhere.
     pub async fn stop(self, stop: Stop) {
         let _ = self.stop.send(stop);
         if tokio::time::timeout(STOP_WITHIN, self.task).await.is_err() {
@@ -155,8 +157,8 @@ impl Running {
         }
     }
 
-    /// Has its tasks run on, and this process go on with the program that is installed now. Returns only if it
-    /// cannot.
+    /// Replaces this process with the currently installed binary, leaving tasks running. Returns
+    /// only on failure.
     pub async fn go_on(self, program: &Path) -> String {
         self.stop(Stop::GoesOn).await;
         let mut next = std::process::Command::new(program);
@@ -165,9 +167,9 @@ impl Running {
     }
 }
 
-/// Jobs, and what they print, are for whoever may see them.
+/// Returns the permission required to read jobs and their output.
 pub(crate) fn needs(request: &Request) -> Need {
-    // Written otherwise, the path is nobody's but `root`'s.
+    // Any other spelling of the path requires `root`.
     if [OUTPUT, PAGE, job_logs::PAGE].contains(&request.uri().path()) {
         Need::SEE_JOBS
     } else {
@@ -175,7 +177,7 @@ pub(crate) fn needs(request: &Request) -> Need {
     }
 }
 
-/// The page with the output of this node's tasks, if it runs any.
+/// Registers the endpoint for this node's task output.
 pub fn route(front: &mut Front, data_dir: &Path) {
     let folder = folder(data_dir);
     front.route(OUTPUT, needs, move |request: Request, _: Caller| {
@@ -191,8 +193,8 @@ fn refuse(why: &str) -> Response<Bytes> {
     response
 }
 
-/// What a task has written from a place on: `?task=JOB.NUMBER.TOKEN&stream=stdout&from=0`. With `last=N` it
-/// begins N bytes before the end at the earliest.
+/// Returns a task's output from an offset: `?task=JOB.NUMBER.TOKEN&stream=stdout&from=0`. With
+/// `last=N`, starts at most N bytes before the end.
 fn output(folder: &Path, query: &str) -> Response<Bytes> {
     let value = |wanted: &str| {
         let mut all = form_urlencoded::parse(query.as_bytes());
@@ -205,7 +207,7 @@ fn output(folder: &Path, query: &str) -> Response<Bytes> {
         Some(_) => return refuse("stream is stdout or stderr"),
     };
     let from = value("from").map_or(Some(0), |from| from.parse().ok());
-    // One name in this folder, and none besides.
+    // Allow only a single file name, to prevent path traversal.
     let plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     let (Some(from), true) = (from, task.chars().all(plain) && !task.starts_with('.')) else {
         return refuse("task is JOB.NUMBER.TOKEN, and from a number of bytes");

@@ -1,5 +1,5 @@
-//! A node as a process: its settings, its APIs, and what runs beside them; the processes that are
-//! no members too (`synod proxy`, `synod worker`).
+//! The node process: its settings, APIs and background services. Also the non-member processes
+//! `synod proxy` and `synod worker`.
 
 mod actions;
 pub mod addresses;
@@ -55,7 +55,7 @@ pub use worker::{WorkerArgs, run as run_worker};
 use synod_agent::Outcome;
 use synod_metrics::Family;
 
-/// All families that a node shows, by who shows them.
+/// All of a node's metric families, grouped by component.
 pub const METRICS: [&[Family]; 8] = [
     synod_door_etcd::METRICS,
     synod_host::METRICS,

@@ -1,6 +1,6 @@
-//! The last lines of this process's log, for people who cannot read its standard error.
+//! The last lines of this process's log, for users without access to its stderr.
 //!
-//! **Invariant**: only `root` reads them. They name users, addresses and keys.
+//! **Invariant**: only `root` may read them, because they name users, addresses and keys.
 
 use http::StatusCode;
 use std::collections::VecDeque;
@@ -13,7 +13,7 @@ use synod_http::{Caller, Front, Request, respond};
 const LINES_MAX: usize = 200;
 const LINE_BYTES_MAX: usize = 2 << 10;
 
-/// There is one log in a process.
+/// Global, because a process has one log.
 static LAST: Mutex<Tail> = Mutex::new(Tail(VecDeque::new()));
 
 #[derive(Default)]
@@ -38,12 +38,12 @@ fn last() -> MutexGuard<'static, Tail> {
     LAST.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Standard error, for a logger that writes each entry at once.
+/// A stderr writer that also keeps recent entries. The logger must write each entry in one call.
 pub(crate) struct Stderr;
 
 impl Write for Stderr {
     fn write(&mut self, entry: &[u8]) -> io::Result<usize> {
-        // Locked first, so that both have the entries in the same order.
+        // Lock stderr first, so that both outputs have the same order.
         let mut stderr = io::stderr().lock();
         last().push(entry);
         stderr.write_all(entry).map(|()| entry.len())
@@ -54,7 +54,7 @@ impl Write for Stderr {
     }
 }
 
-/// Adds the page.
+/// Registers the log page.
 pub(crate) fn route(front: &mut Front) {
     let page = |_: Request, _: Caller| async {
         respond(StatusCode::OK, "text/plain; charset=utf-8", last().text())

@@ -1,4 +1,4 @@
-//! Monitoring of a node: what it scrapes without being told, and where its pages are.
+//! A node's built-in monitor: its default scrape targets and HTTP routes.
 
 use crate::node::MEMBER_TOKEN;
 use crate::settings::{Settings, urls};
@@ -17,22 +17,22 @@ use synod_http::{Body, Caller, Front, Request, whole};
 use synod_promql::{Labels, duration_text};
 use synod_services::registry;
 
-/// Peers are scraped so many times less often than the node itself.
+/// Factor by which peers are scraped less often than the node itself.
 const PEERS_RARER: u32 = 5;
-/// The job of all nodes: etcd's dashboards and alerts look for its name in it.
+/// Scrape job of all nodes. etcd's dashboards and alerts look for `etcd` in its name.
 const JOB: &str = "synod-etcd";
 
-/// How long another member is waited for when people ask, and what it may answer.
+/// Timeout for interactive requests to other members.
 const ASK_WITHIN: Duration = Duration::from_secs(1);
-/// What asks other members is made anew after so long.
+/// Interval at which the HTTP client for other members is rebuilt.
 const MADE_ANEW: Duration = Duration::from_secs(600);
 const ANSWER_BYTES_MAX: usize = 1 << 20;
-/// Name and text of the rules about a cluster itself.
+/// File name and contents of the built-in alert rules for the cluster.
 pub const SHIPPED: (&str, &str) = ("synod.yml", include_str!("../../../alerts/synod.yml"));
-/// Bytes of a request to the monitor: a push, say.
+/// Maximum size in bytes of a request to the monitor, such as a push.
 const REQUEST_BYTES_MAX: usize = 40 << 20;
 
-/// What its paths need of whoever asks: series are read or written.
+/// Returns the permission that a monitor path requires.
 pub fn needs(request: &Request) -> Need {
     let path = request.uri().path();
     let below = |prefix: &str| path.starts_with(prefix);
@@ -47,8 +47,8 @@ pub fn needs(request: &Request) -> Need {
     }
 }
 
-/// The monitor's API, below each of its paths, and what it counts. `own`: this node's name, its member, and
-/// how it asks the others.
+/// Registers the monitor's API and metrics. `own` holds this node's name, member handle and client
+/// for other members.
 pub fn route(front: &mut Front, monitor: &Monitor, own: (&str, &Handle, &Ask)) {
     let own = Arc::new((own.0.to_owned(), own.1.clone(), own.2.clone()));
     let shown = monitor.clone();
@@ -75,7 +75,7 @@ pub fn route(front: &mut Front, monitor: &Monitor, own: (&str, &Handle, &Ask)) {
     }
 }
 
-/// Starts the node's monitor, if it is to have one.
+/// Starts the node's monitor, if enabled.
 pub fn start(settings: &Settings, handle: &Handle) -> Outcome<Option<Monitor>> {
     if !settings.monitor {
         return Ok(None);
@@ -106,20 +106,20 @@ pub fn start(settings: &Settings, handle: &Handle) -> Outcome<Option<Monitor>> {
     Monitor::start(own, around).map(Some).map_err(|e| e.to_string())
 }
 
-/// How the members are asked: with the certificate that clients are shown, trusting the authority
-/// of theirs, and with a token while access is checked.
+/// Returns the scrape job for members. It presents this node's server certificate, trusts the
+/// cluster's CA, and sends a token while authentication is enabled.
 pub fn members_job(settings: &Settings, every: Duration) -> Job {
     let authorities = [&settings.trusted_ca_file, &settings.peer_trusted_ca_file];
     let authority = authorities.into_iter().find(|path| !path.as_os_str().is_empty());
     let authority = authority.map_or(Path::new(""), |path| path);
     let certificates = [&settings.cert_file, &settings.key_file, authority];
     let job = Job::new(JOB, every).secured(&settings.data_dir.join(MEMBER_TOKEN), certificates);
-    // Where members prove nothing to each other either, that is no loss.
+    // Skipping verification loses nothing where peers do not verify each other either.
     let proven = !settings.auto_tls || !settings.peer_trusted_ca_file.as_os_str().is_empty();
     if proven { job } else { job.unproven() }
 }
 
-/// Asks another member for a page, as this node's monitor asks it.
+/// Returns a function that fetches a page from another member with the monitor's credentials.
 pub fn asker(settings: &Settings) -> Outcome<Ask> {
     let (settings, made) = (settings.clone(), members_job(settings, ASK_WITHIN).client()?);
     let made = Mutex::new((Instant::now(), made));
@@ -127,7 +127,7 @@ pub fn asker(settings: &Settings) -> Outcome<Ask> {
         let client = {
             let mut made = made.lock().unwrap_or_else(PoisonError::into_inner);
             if made.0.elapsed() > MADE_ANEW {
-                // The certificates in its files end, and others take their place.
+                // Pick up renewed certificates.
                 let new = members_job(&settings, ASK_WITHIN).client();
                 *made = (Instant::now(), new.unwrap_or_else(|_| made.1.clone()));
             }
@@ -142,7 +142,7 @@ pub fn asker(settings: &Settings) -> Outcome<Ask> {
     }))
 }
 
-/// Which rules are evaluated, and who is told of alerts.
+/// Returns the rule files and alert receivers.
 fn rules(settings: &Settings) -> Outcome<RuleSettings> {
     let mut rules = RuleSettings {
         files: urls(&settings.monitor_rules),
@@ -155,7 +155,7 @@ fn rules(settings: &Settings) -> Outcome<RuleSettings> {
     for (name, urls) in named {
         let bad = |url: &String| !url.starts_with("http://") && !url.starts_with("https://");
         if let Some(at) = urls.iter().position(bad) {
-            // Not the address itself: it may hold a secret.
+            // Do not print the URL: it may contain a secret.
             let number = at + 1;
             return Err(format!("{name}: number {number} does not begin with http:// or https://"));
         }
@@ -170,20 +170,20 @@ fn rules(settings: &Settings) -> Outcome<RuleSettings> {
     if settings.monitor_shipped_rules {
         rules.shipped.push((SHIPPED.0.to_owned(), SHIPPED.1.to_owned()));
     }
-    // Pages are on the clients' port too, which others know how to reach.
+    // Use the advertised client URL, which also serves the pages and is reachable by others.
     let shown = urls(&settings.advertise_client_urls).into_iter().next().unwrap_or_default();
     rules.external_url = shown.trim_end_matches('/').to_owned();
     Ok(rules)
 }
 
-/// Reads the configuration again, if there is one; a mistake in it is told.
+/// Reloads the monitor's configuration, if any, and logs errors.
 pub fn reload(monitor: Option<&Monitor>) {
     if let Some(Err(why)) = monitor.map(Monitor::reload) {
         tracing::error!(error = why, "the monitor's configuration stays as it was");
     }
 }
 
-/// The members of the cluster, as this one knows them.
+/// Returns the cluster's members as scrape targets.
 fn members(handle: &Handle, every: Duration) -> Vec<Labels> {
     let published = handle.published();
     let labels = |(id, member): (&_, &synod_mvcc::MemberInfo)| {
@@ -202,7 +202,7 @@ fn members(handle: &Handle, every: Duration) -> Vec<Labels> {
     published.members().iter().filter_map(labels).collect()
 }
 
-/// The other members, where clients reach them.
+/// Returns the other members with their client URLs.
 fn peers(handle: &Handle) -> Vec<Peer> {
     let published = handle.published();
     let peer = |(id, member): (&_, &synod_mvcc::MemberInfo)| {
@@ -212,7 +212,7 @@ fn peers(handle: &Handle) -> Vec<Peer> {
     published.members().iter().filter_map(peer).collect()
 }
 
-/// The instances of a service, as this node's copy of the registry has them.
+/// Returns a service's instances from the local registry replica as scrape targets.
 fn instances(handle: &Handle, service: &str) -> Result<Vec<Labels>, String> {
     let found = registry::known_here(handle, service);
     let found = found.map_err(|e| format!("the registry of {service}: {e}"))?;

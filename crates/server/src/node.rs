@@ -1,4 +1,4 @@
-//! One node: its member, its doors, and how it ends.
+//! A node's lifecycle: starting its member and APIs, and shutting down.
 
 use crate::actions::Actions;
 use crate::guard::guard;
@@ -23,17 +23,17 @@ use synod_services::{Compaction, Keyspace};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
-/// Where the token is kept by which this node's monitor asks the other members.
+/// File with the token that this node's monitor presents to other members.
 pub const MEMBER_TOKEN: &str = "member-token";
-/// Between two looks at what the cluster knows.
+/// Polling interval for readiness.
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
-/// How long another member may take to lead in this one's place.
+/// Timeout for the leadership transfer at shutdown.
 const HANDED_WITHIN: Duration = Duration::from_secs(1);
 const STOPPED_WITHIN: Duration = Duration::from_secs(5);
-/// It is written anew so often: a token is good for a day.
+/// Renewal interval of the member token, which is valid for a day.
 const TOKEN_RENEWED: Duration = Duration::from_secs(3_600);
 
-/// `synod server`. `known`: the variables that a command of ours reads.
+/// Runs `synod server`. `known` lists the variables that Synod's commands read.
 pub fn run(args: &ServerArgs, known: &BTreeSet<String>) -> Outcome {
     let settings = args.resolve()?;
     if args.print_config {
@@ -48,7 +48,7 @@ pub fn run(args: &ServerArgs, known: &BTreeSet<String>) -> Outcome {
     run_node(&settings)
 }
 
-/// A process of `synod up` is nobody's once that is killed.
+/// Terminates this process when its parent dies, so that killing `synod up` leaves no orphans.
 pub fn end_with_parent() {
     #[cfg(target_os = "linux")]
     if let Err(e) =
@@ -58,7 +58,7 @@ pub fn end_with_parent() {
     }
 }
 
-/// Logs go to standard error.
+/// Initializes logging to stderr.
 pub fn start_logging(settings: &Settings) -> Outcome {
     let filter = log_filter(&settings.log_level)?;
     let builder =
@@ -72,10 +72,10 @@ pub fn start_logging(settings: &Settings) -> Outcome {
     Ok(())
 }
 
-/// What is logged: from a level on, or for each part of the program by itself (`synod_host=debug`).
+/// Parses a log filter: a level, or per-module directives such as `synod_host=debug`.
 fn log_filter(text: &str) -> Outcome<EnvFilter> {
     let levels = ["error", "warn", "info", "debug", "trace", "off"];
-    // Any other word would stand for a part of the program, and log that alone.
+    // Any other word would be taken as a module name and silence everything else.
     let is_meant = |part: &str| {
         let part = part.trim().to_ascii_lowercase();
         levels.contains(&&*part) || part.starts_with("synod") || part.contains('=')
@@ -84,8 +84,8 @@ fn log_filter(text: &str) -> Outcome<EnvFilter> {
     filter.ok_or_else(|| format!("log-level is {text:?}; say error, warn, info, debug or trace"))
 }
 
-/// A member whose core or store met a bug must not seem to live: it ends at once, and the
-/// others know it. What panics in a door's task or in the monitor ends there.
+/// Aborts the process on a panic in the core or store, so that peers see the failure instead of a
+/// member that only seems alive. Panics in API tasks and the monitor stay contained.
 fn end_with_a_panic() {
     let tell = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -100,7 +100,7 @@ fn end_with_a_panic() {
     }));
 }
 
-/// Runs a node until it is told to stop or has to.
+/// Runs a node until it is signaled to stop or fails.
 pub fn run_node(settings: &Settings) -> Outcome {
     end_with_a_panic();
     let threads = match settings.door_threads {
@@ -118,7 +118,7 @@ pub fn run_node(settings: &Settings) -> Outcome {
     let runtime =
         builder.enable_all().build().map_err(|e| format!("cannot start a runtime: {e}"))?;
     let done = runtime.block_on(serve(settings));
-    // A query that is under way holds nobody up.
+    // Do not let a running query delay the exit.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
     done
 }
@@ -156,7 +156,7 @@ async fn serve(settings: &Settings) -> Outcome {
         tokio::select! {
             () = announced(&handle), if !ready => {
                 ready = true;
-                // Supervisors wait for this line, as etcd writes it.
+                // Supervisors wait for this line, which matches etcd's.
                 tracing::info!(
                     node = settings.name,
                     member = %handle.id(),
@@ -187,7 +187,7 @@ async fn serve(settings: &Settings) -> Outcome {
             jobs.stop(stop).await;
         }
         hand_over(&handle).await;
-        // While clients get their last answers, this node still takes part.
+        // Keep the member running while clients receive their last responses.
         let objects = async {
             if let Some(objects) = &objects {
                 objects.leave().await;
@@ -206,9 +206,9 @@ async fn serve(settings: &Settings) -> Outcome {
     end.unwrap_or(Ok(()))
 }
 
-/// Until the cluster knows where clients reach this member: before that it does not count as started,
-/// and others cannot be added or removed. And until a quorum answers: whoever restarts nodes one after
-/// another goes on to the next one then.
+/// Waits until the cluster knows this member's client URLs, without which it does not count as
+/// started and membership changes fail. Also waits for a quorum, because a rolling restart proceeds
+/// once this node is ready.
 async fn announced(handle: &Handle) {
     let is_known = || {
         let published = handle.published();
@@ -219,7 +219,7 @@ async fn announced(handle: &Handle) {
     }
 }
 
-/// Opens the front with all APIs of the node.
+/// Builds the router with all of the node's APIs and starts listening.
 async fn open(
     settings: &Settings,
     handle: &Handle,
@@ -311,7 +311,7 @@ async fn open(
     Ok((serving, recording, door))
 }
 
-/// Opens the front at its ports and its files.
+/// Serves the router on its TCP ports and Unix sockets.
 async fn listen(
     front: Front,
     settings: &Settings,
@@ -326,7 +326,7 @@ async fn listen(
     Ok(serving)
 }
 
-/// What etcd's paths need, and those of a monitor that this node does not have.
+/// Returns the permission for etcd's paths, and for monitor paths on a node without a monitor.
 fn needs_elsewhere(request: &Request) -> Need {
     match synod_door_etcd::needs(request) {
         _ if synod_console::is_root(request) => Need::Nothing,
@@ -335,7 +335,8 @@ fn needs_elsewhere(request: &Request) -> Need {
     }
 }
 
-/// A new cell's journal takes two segments at once. With one more the others can go on.
+/// Returns the disk space check for new cells. A new journal takes two segments at once, and a
+/// third lets the other cells keep writing.
 fn rooms(settings: &Settings, recording: &Recording) -> AskRooms {
     let (needed, recording) = (3 * settings.segment_bytes, recording.clone());
     Arc::new(move || {
@@ -344,7 +345,7 @@ fn rooms(settings: &Settings, recording: &Recording) -> AskRooms {
     })
 }
 
-/// Keeps the token by which this node's monitor asks the other members, while access is checked.
+/// Keeps the monitor's member token file current while authentication is enabled.
 async fn tell_members(keyspace: Keyspace, path: PathBuf) {
     let mut written: Option<(Option<bytes::Bytes>, Instant)> = None;
     loop {
@@ -364,7 +365,7 @@ async fn tell_members(keyspace: Keyspace, path: PathBuf) {
     }
 }
 
-/// For nobody else on this machine to read.
+/// Writes a file that only its owner can read.
 pub(crate) fn write_secret(path: &Path, text: &str) -> std::io::Result<()> {
     use std::os::unix::fs::OpenOptionsExt;
     let mut options = std::fs::File::options();
@@ -372,7 +373,7 @@ pub(crate) fn write_secret(path: &Path, text: &str) -> std::io::Result<()> {
     std::io::Write::write_all(&mut file, text.as_bytes())
 }
 
-/// The process may open as many files as the system lets it; gives the number.
+/// Raises the open-file limit to the hard limit, and returns the limit in effect.
 pub fn raise_descriptors() -> u64 {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
@@ -382,7 +383,7 @@ pub fn raise_descriptors() -> u64 {
     }
 }
 
-/// Hands over the leadership of its cells before it leaves, so that nobody has to wait for an election.
+/// Transfers the leadership of all cells before shutdown, to avoid waiting for elections.
 async fn hand_over(handle: &Handle) {
     let leads = |cell: &Handle| cell.leads() && cell.status().consensus.membership.voters.len() > 1;
     let cells: Vec<Handle> = handle.of_all_cells().into_iter().filter(leads).collect();

@@ -1,7 +1,6 @@
-//! Telling a supervisor how far the node is, as systemd's `sd_notify` does: a unit
-//! with `Type=notify` waits for it. A word goes as one datagram to the socket that
-//! the variable `NOTIFY_SOCKET` names, by a path or, behind an `@`, by a name in
-//! Linux's abstract namespace.
+//! systemd's `sd_notify` protocol, which units with `Type=notify` wait for. Each message is one
+//! datagram to the socket in `NOTIFY_SOCKET`: a path or, after `@`, a name in Linux's abstract
+//! namespace.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -12,13 +11,13 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 const VARIABLE: &str = "NOTIFY_SOCKET";
-/// A supervisor that does not read for so long goes without the word.
+/// Send timeout, after which a notification is dropped.
 const WITHIN: Duration = Duration::from_secs(2);
 
 static SOCKET: OnceLock<OsString> = OnceLock::new();
 
-/// Takes the socket's name out of the environment: it is for this process, and
-/// not for those that it starts. To be called before any thread is started.
+/// Removes `NOTIFY_SOCKET` from the environment so that child processes do not inherit it. Must be
+/// called before any thread is started.
 #[allow(unsafe_code)]
 pub fn take_socket() {
     let Some(name) = std::env::var_os(VARIABLE) else { return };
@@ -29,17 +28,17 @@ pub fn take_socket() {
     }
 }
 
-/// The variable as it was, for the next program of this process.
+/// Returns the original variable, to pass on across `exec`.
 pub fn variable() -> Option<(&'static str, &'static OsStr)> {
     SOCKET.get().map(|name| (VARIABLE, name.as_os_str()))
 }
 
-/// The doors are open.
+/// Reports that the listeners are open.
 pub fn ready() {
     tell("READY=1");
 }
 
-/// The node ends because it was asked to.
+/// Reports the start of a requested shutdown.
 pub fn stopping() {
     tell("STOPPING=1");
 }

@@ -12,7 +12,7 @@ use synod_services::{Keyspace, audit};
 
 const PAGE: &str = "/synod/objects/key";
 
-/// Adds the page.
+/// Registers the page.
 pub fn route(front: &mut Front, keyspace: &Keyspace) {
     let keyspace = keyspace.clone();
     let needs = |request: &Request| match only_reads(request.method()) {
@@ -58,7 +58,7 @@ async fn own_pair(
             "{user:?} gets only their own key pair, not that of {other:?}"
         )));
     }
-    // Taken before the wait: a password that changes meanwhile must not yield the new pair.
+    // Read before the barrier: a password that changes meanwhile must not yield the new pair.
     let number = keyspace.users().users.get(&**user).map(|user| user.number);
     let number = number.ok_or_else(|| refuse(format!("the cluster has no user {user:?}")))?;
     keyspace.barrier().await.map_err(|e| unavailable(e.to_string()))?;

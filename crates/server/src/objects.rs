@@ -1,5 +1,5 @@
-//! Objects of a node: what they need of the cluster, and threads of their own, so that bulk data
-//! delay no heartbeat.
+//! Connects a node's object store to the cluster. The store has its own threads, so that bulk data
+//! does not delay heartbeats.
 
 use crate::Outcome;
 use crate::settings::Settings;
@@ -18,12 +18,12 @@ use synod_s3::{Change, Fault, Keyspace, Later, Pair, Rights, Snapshot};
 use synod_services::{Error as Refusal, Keyspace as Keys, LeaderJob};
 use tokio::task::JoinSet;
 
-/// How much these threads give way to the node's own.
+/// Nice increment of the object store's threads.
 const NICE: i32 = 5;
-/// Bytes of values in a page: heads of large objects list many pieces.
+/// Maximum value bytes per page of a range read. The metadata of large objects lists many pieces.
 const PAGE_BYTES: usize = 4 << 20;
 
-/// What the metrics page shows of objects.
+/// The object store's metric families.
 pub const METRICS: &[Family] = &[
     gauge("synod_object_copies", "Files on this node with a copy or a part of an object's data."),
     gauge("synod_object_bytes", "Bytes that these take up."),
@@ -43,12 +43,12 @@ pub const METRICS: &[Family] = &[
     ),
 ];
 
-/// The object store, once it runs: the front is open before that.
+/// A slot for the object store, which starts after the router is open.
 #[derive(Clone, Default)]
 pub struct ObjectsPage(Arc<OnceLock<Arc<synod_s3::Objects>>>);
 
 impl ObjectsPage {
-    /// Adds the page about the objects of all nodes, and what this one counts.
+    /// Registers the cluster-wide object status page and this node's metrics.
     pub fn route(&self, front: &mut Front) {
         let shown = self.clone();
         front.show(move |page| shown.show(page));
@@ -76,12 +76,12 @@ impl ObjectsPage {
         respond(status, kind, text)
     }
 
-    /// Copies that this node should have and could not restore yet.
+    /// Returns the number of replicas that this node should have but could not restore yet.
     pub fn lost(&self) -> u64 {
         self.0.get().map_or(0, |store| store.status().lost)
     }
 
-    /// Writes its families, if there is one.
+    /// Writes the store's metrics, if it is running.
     fn show(&self, page: &mut Page) {
         let Some(now) = self.0.get().map(|store| store.status()) else { return };
         page.describe(METRICS);
@@ -108,7 +108,7 @@ pub struct Objects {
     store: Arc<synod_s3::Objects>,
 }
 
-/// What one node does for the objects of all.
+/// The object store's cluster-wide work, which runs on the leader.
 struct Leading(Arc<synod_s3::Objects>, tokio::runtime::Handle);
 
 impl LeaderJob for Leading {
@@ -117,26 +117,27 @@ impl LeaderJob for Leading {
 
     async fn lead(self: Arc<Self>, _cell: Handle) {
         let mut work = JoinSet::new();
-        // With the other bulk work; it ends with this set.
+        // Run on the store's runtime. Dropping the set aborts the task.
         work.spawn_on(self.0.lead(), &self.1);
         work.join_next().await;
     }
 }
 
 impl Objects {
-    /// Lets its clients finish what they have begun, and accepts no more.
+    /// Stops accepting requests and lets those in flight finish.
     pub async fn leave(&self) {
         self.store.serving.leave().await;
     }
 
-    /// Accepts no more; what was not finished was not acknowledged.
+    /// Shuts down immediately. Unfinished requests were never acknowledged.
     pub fn close(self) {
         self.store.serving.close();
         self.runtime.shutdown_background();
     }
 }
 
-/// With what this node calls the others, if it knows who signs for them.
+/// Returns the TLS configuration for calling other nodes, given a certificate and either a CA or
+/// `auto-tls`.
 fn among_nodes(settings: &Settings) -> Outcome<Option<Arc<Tls>>> {
     let authorities = [&settings.trusted_ca_file, &settings.peer_trusted_ca_file];
     let ca = authorities.into_iter().find(|path| !path.as_os_str().is_empty()).cloned();
@@ -155,14 +156,14 @@ fn among_nodes(settings: &Settings) -> Outcome<Option<Arc<Tls>>> {
     Tls::open(options).map(Some)
 }
 
-/// When this node's state was created or restored, in ms since 1970; 0 if that is unknown.
+/// Returns when this node's state was created or restored, in Unix ms; 0 if unknown.
 fn founded(settings: &Settings) -> u64 {
     let written = settings.data_dir.join("member.json").metadata().and_then(|file| file.modified());
     let since = written.ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
     since.map_or(0, |since| since.as_millis() as u64)
 }
 
-/// Starts the node's object store, if it is to have one.
+/// Starts the node's object store, if enabled.
 pub async fn start(
     settings: &Settings,
     door: &Etcd,
@@ -203,7 +204,7 @@ pub async fn start(
     match started.map_err(|e| e.to_string()).and_then(|started| started) {
         Ok(store) => {
             let store = Arc::new(store);
-            // It starts once.
+            // Cannot fail: the store starts only once.
             let _ = shown.0.set(store.clone());
             let leading = Leading(store.clone(), runtime.handle().clone());
             door.keyspace().jobs().add(leading);
@@ -216,10 +217,10 @@ pub async fn start(
     }
 }
 
-/// The keyspace, as this member has it.
+/// The object store's view of this member's keyspace.
 struct Member(Keys);
 
-/// The keyspace as this member had it.
+/// A snapshot of this member's keyspace.
 struct Now<V>(Arc<Published<V>>);
 
 impl<V: View + 'static> Snapshot for Now<V> {
@@ -239,7 +240,7 @@ impl Keyspace for Member {
     }
 
     fn get(&self, key: Vec<u8>) -> Later<'_, Option<Pair>> {
-        // Without an end, a range is one key.
+        // A range without an end is a single key.
         Box::pin(async move {
             let mut found = Now(self.0.handle().published()).page(&key, &[], 1)?.pop();
             if let Some(pair) = found.as_mut().filter(|_| synod_coord::is_secret(&key)) {
@@ -285,7 +286,7 @@ impl Keyspace for Member {
     }
 }
 
-/// What a user may do in a bucket; `None`: there is no such user.
+/// Returns a user's permissions on a bucket, or `None` for an unknown user.
 fn rights(users: &Users, user: &str, bucket: &str) -> Option<Rights> {
     let keys = prefix_range(synod_s3::of_bucket(bucket).as_bytes());
     let number = users.users.get(user)?.number;

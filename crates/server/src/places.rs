@@ -1,15 +1,15 @@
-//! Lists of URLs in settings: what they name, and whether others find this node there.
+//! Parses and checks the URL lists in settings.
 
 use crate::Outcome;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
-/// The parts of a list that is separated by commas.
+/// Splits a comma-separated list.
 pub fn urls(list: &str) -> Vec<String> {
     list.split(',').map(str::trim).filter(|u| !u.is_empty()).map(str::to_owned).collect()
 }
 
-/// The members that an initial cluster names.
+/// Parses an initial cluster into names and URLs.
 pub fn members(list: &str) -> Outcome<Vec<(String, String)>> {
     let pair = |m: String| match m.split_once('=') {
         Some((name, url)) if url.contains("://") => Ok((name.to_owned(), url.to_owned())),
@@ -18,8 +18,8 @@ pub fn members(list: &str) -> Outcome<Vec<(String, String)>> {
     urls(list).into_iter().map(pair).collect()
 }
 
-/// Whether a list has the address that stands for all of a machine's: one to listen
-/// on, at which nobody else can be reached.
+/// Returns whether a list contains a wildcard address such as `0.0.0.0`, which cannot be
+/// advertised.
 pub(crate) fn any_unspecified(list: &str) -> bool {
     let unspecified = |url: String| {
         let rest = url.split_once("://").map_or(url.as_str(), |(_, rest)| rest);
@@ -29,12 +29,12 @@ pub(crate) fn any_unspecified(list: &str) -> bool {
     urls(list).into_iter().any(unspecified)
 }
 
-/// The file that `unix:PATH` or `unix://PATH` names.
+/// Returns the path of a `unix:PATH` or `unix://PATH` URL.
 pub(crate) fn socket_file(url: &str) -> Option<PathBuf> {
     url.strip_prefix("unix://").or_else(|| url.strip_prefix("unix:")).map(PathBuf::from)
 }
 
-/// The addresses to listen on that a list of URLs names.
+/// Resolves a list of URLs to listen addresses.
 pub fn addresses(what: &str, list: &str) -> Outcome<Vec<SocketAddr>> {
     let mut all = Vec::new();
     for url in urls(list) {
@@ -47,7 +47,7 @@ pub fn addresses(what: &str, list: &str) -> Outcome<Vec<SocketAddr>> {
         };
         let rest = rest.trim_end_matches('/');
         let found = rest.to_socket_addrs().map_err(|e| match e.kind() {
-            // The system's words are about a host's name.
+            // The system's message would blame the host name.
             std::io::ErrorKind::InvalidInput => {
                 format!("{what}: {url:?} has no port: say http://HOST:PORT")
             }
@@ -58,13 +58,13 @@ pub fn addresses(what: &str, list: &str) -> Outcome<Vec<SocketAddr>> {
     Ok(all)
 }
 
-/// A name such as localhost may have two addresses; etcd's clients try this one.
+/// Prefers IPv4, as etcd's clients do, when a name such as localhost has two addresses.
 fn first(found: impl Iterator<Item = SocketAddr>) -> Option<SocketAddr> {
     found.min_by_key(|address| !address.is_ipv4())
 }
 
-/// Those of a list of URLs that lead other machines here: a loopback beside them leads each machine to
-/// itself.
+/// Removes loopback URLs, which would point other machines at themselves, unless the list has no
+/// others.
 pub(crate) fn from_elsewhere(list: &str) -> String {
     let all = urls(list);
     let is_loopback = |url: &&String| {
@@ -76,14 +76,13 @@ pub(crate) fn from_elsewhere(list: &str) -> String {
     if others.is_empty() { list.to_owned() } else { others.join(",") }
 }
 
-/// Whether somebody who dials a URL finds this node at one of the addresses where it listens, as far as
-/// can be known here.
+/// Returns whether `url` appears to reach one of this node's listen addresses.
 pub(crate) fn leads_here(url: &str, listening: &[SocketAddr]) -> bool {
     let port = url.trim_end_matches('/').rsplit_once(':').and_then(|(_, port)| port.parse().ok());
     let ips = addresses("", url).map(|found| found.iter().map(SocketAddr::ip).collect::<Vec<_>>());
     listening.iter().any(|own| {
         let same_host = match &ips {
-            // The name may be known to the others alone.
+            // The name may resolve only on other machines.
             Err(_) => true,
             Ok(ips) => own.ip().is_unspecified() || ips.contains(&own.ip()),
         };

@@ -15,13 +15,13 @@ use synod_net::{Tls, TlsOptions};
 use synod_proxy::{Directory, HashBy, Names, Pages, Proxy, Registrar, Settings, Times};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Where clients find a proxy that was told nothing else.
+/// Default listen address for clients.
 pub const LISTEN: &str = "127.0.0.1:8080";
-/// Where its pages are: HAProxy's dashboards expect that port.
+/// Default address of the admin pages. HAProxy dashboards expect this port.
 pub const PAGES: &str = "127.0.0.1:8404";
-/// Where it answers DNS: as Consul does.
+/// Default DNS address, the same as Consul's.
 pub const DNS: &str = "127.0.0.1:8600";
-/// How long agents have to give their sessions back.
+/// Time allowed for registration agents to close their sessions.
 const AGENTS_END_WITHIN: Duration = Duration::from_secs(3);
 
 /// Arguments of `synod proxy`.
@@ -101,7 +101,7 @@ pub struct ProxyArgs {
     with_parent: bool,
 }
 
-/// A part of a name in DNS.
+/// Validates and lowercases a DNS label.
 fn label(text: &str) -> Result<String, String> {
     let plain = |c: char| c.is_ascii_alphanumeric() || c == '-';
     match (1..=63).contains(&text.len()) && text.chars().all(plain) {
@@ -110,7 +110,7 @@ fn label(text: &str) -> Result<String, String> {
     }
 }
 
-/// `synod proxy`.
+/// Runs `synod proxy`.
 pub fn run(args: ProxyArgs) -> Outcome {
     let (log_level, log_format) = (args.log_level.clone(), args.log_format.clone());
     node::start_logging(&NodeSettings { log_level, log_format, ..NodeSettings::default() })?;
@@ -118,7 +118,7 @@ pub fn run(args: ProxyArgs) -> Outcome {
         node::end_with_parent();
     }
     allow_descriptors();
-    // A single processor needs nothing of what shares work between several.
+    // A single CPU does not need the work-stealing scheduler.
     let mut builder = match std::thread::available_parallelism().map_or(1, usize::from) {
         1 => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
@@ -128,7 +128,7 @@ pub fn run(args: ProxyArgs) -> Outcome {
     runtime.block_on(serve(args))
 }
 
-/// Each request takes two descriptors. Systems allow a process few unless it asks for more.
+/// Raises the open-file limit: each request takes two descriptors, and the default limit is low.
 fn allow_descriptors() {
     let limit = getrlimit(Resource::Nofile);
     let all = Rlimit { current: limit.maximum, maximum: limit.maximum };
@@ -208,7 +208,7 @@ async fn serve(args: ProxyArgs) -> Outcome {
         }
     };
     let stop_both = async { tokio::join!(proxy.stop(), stop_public) };
-    // Who asks twice does not want to wait.
+    // A second signal skips the drain.
     let all_answered = tokio::select! {
         answered = stop_both => answered == (true, true),
         _ = terminate.recv() => false,
@@ -224,7 +224,7 @@ async fn serve(args: ProxyArgs) -> Outcome {
     Ok(())
 }
 
-/// The address of the internal listener, if other machines can ask for any service there.
+/// Returns the internal listener's address if it exposes all services to other machines.
 fn exposed(address: SocketAddr, serves_all: bool) -> Option<SocketAddr> {
     (serves_all && !address.ip().to_canonical().is_loopback()).then_some(address)
 }
@@ -244,7 +244,7 @@ async fn names(wanted: Option<&str>, directory: &Arc<Directory>) -> Outcome<Opti
             Ok(Some(names))
         }
         Err(e) if wanted.is_some() => Err(e.to_string()),
-        // Another proxy of this machine answers there.
+        // Another proxy on this machine may have the default port.
         Err(e) => {
             tracing::warn!(error = %e, "DNS does not know the services; --dns HOST:PORT does it elsewhere");
             Ok(None)
@@ -263,7 +263,7 @@ async fn pages(
             Ok(Some(pages))
         }
         Err(e) if wanted.is_some() => Err(e.to_string()),
-        // Another proxy of this machine has them there.
+        // Another proxy on this machine may have the default port.
         Err(e) => {
             tracing::warn!(error = %e, "no metrics are shown; --pages HOST:PORT does it elsewhere");
             Ok(None)

@@ -1,5 +1,6 @@
-//! The agent of programs that register by Consul's API at a proxy: each has a session, and is checked,
-//! as with `synod service register`. What was registered is kept in a folder, for the next start.
+//! The agent for services that register with a proxy through Consul's API. As with `synod service
+//! register`, each gets a session and health checks. Registrations are persisted in a directory for
+//! the next start.
 
 use crate::Outcome;
 use std::collections::BTreeMap;
@@ -16,37 +17,37 @@ use synod_proxy::{Registrar, Registration, Reported};
 use tokio::sync::{mpsc, watch};
 use tokio::task::LocalSet;
 
-/// An instance whose proxy died is gone after so long.
+/// Session TTL, after which the instances of a dead proxy disappear.
 const TTL: Duration = Duration::from_secs(5);
 const HEARTBEAT: Duration = Duration::from_secs(1);
-/// How often is looked for instances that have failed for too long.
+/// Interval of the check for instances that have been failing too long.
 const SWEEP_EVERY: Duration = Duration::from_secs(5);
-/// A report that is not taken is made again so often, after so long.
+/// Retry count and delay for a rejected health report.
 const REPORTS: usize = 10;
 const REPORT_AGAIN: Duration = Duration::from_millis(200);
 /// How long a registration waits for the cluster. An earlier session of the instance may have to
 /// expire first.
 const CONFIRM_WITHIN: Duration = TTL.saturating_mul(2);
 const CONFIRM_EVERY: Duration = Duration::from_millis(100);
-/// Registrations of one proxy.
+/// Maximum registrations per proxy.
 const MAX: usize = 1_000;
 
 struct Kept {
     one: Registration,
     refusal: Refusal,
-    /// Its agent ends when this is dropped.
+    /// Dropping this stops the registration's agent.
     _stop: watch::Sender<bool>,
 }
 
-/// Why an agent gave up, once it has.
+/// The reason an agent gave up, once it has.
 type Refusal = Arc<OnceLock<String>>;
 
 type Begin = (Plan, watch::Receiver<bool>, Refusal);
 
-/// See the file's header.
+/// A proxy's Consul registrations.
 pub struct Registered {
     dir: PathBuf,
-    /// Of this machine: ids are its own.
+    /// Host name of this machine, to which service IDs are scoped.
     host: String,
     client: Client,
     state: Mutex<State>,
@@ -54,29 +55,30 @@ pub struct Registered {
 
 struct State {
     all: BTreeMap<String, Kept>,
-    /// To the thread of the agents; `None`: the proxy is stopping.
+    /// Channel to the agent thread; `None` during shutdown.
     agents: Option<mpsc::Sender<Begin>>,
 }
 
-/// The file of a registration. An id may hold anything.
+/// Returns a registration's file, escaping the ID, which may contain anything.
 fn file(dir: &Path, id: &str) -> PathBuf {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b == b'-';
     let byte = |b: u8| if plain(b) { char::from(b).to_string() } else { format!("%{b:02x}") };
     dir.join(format!("{}.json", id.bytes().map(byte).collect::<String>()))
 }
 
-/// Beside it, the last report. It is not synced: one that is lost or torn leaves the check critical.
+/// Returns the file for the last health report. It is not synced: a lost or torn one leaves the
+/// check critical.
 fn report_file(dir: &Path, id: &str) -> PathBuf {
     file(dir, id).with_extension("report")
 }
 
-/// The last report, unless it is older than its time to live.
+/// Reads the last report, unless it is older than `ttl`.
 fn last_report(file: &Path, ttl: Duration) -> Option<Report> {
     let age = file.metadata().ok()?.modified().ok()?.elapsed().ok()?;
     Report::decode(&std::fs::read(file).ok()?).filter(|_| age < ttl)
 }
 
-/// Removes a file, if it is there.
+/// Removes a file if it exists.
 fn remove(file: &Path) -> Outcome {
     match std::fs::remove_file(file) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
@@ -87,7 +89,8 @@ fn remove(file: &Path) -> Outcome {
 }
 
 impl Registered {
-    /// Registers anew what is kept in the folder. The thread ends when all agents have.
+    /// Restores the registrations persisted in `dir`. The returned thread exits once all agents
+    /// have.
     pub fn open(
         dir: &Path,
         client: &Client,
@@ -123,7 +126,7 @@ impl Registered {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The instance's name: another machine may have the same id.
+    /// Returns the instance name, qualified by host because other machines may use the same ID.
     fn instance(&self, id: &str) -> String {
         format!("{id}@{}", self.host)
     }
@@ -134,13 +137,14 @@ impl Registered {
         check_service_name("instance", &instance)?;
         let checks =
             one.checks.iter().map(|check| check.parse()).collect::<Outcome<Vec<Check>>>()?;
-        // Whoever reaches the pages may register, and not run programs here.
+        // Anyone who reaches the admin port may register, and must not be able to run programs
+        // here.
         if checks.iter().any(|check| matches!(check, Check::Command(_))) {
             return Err("a check is HTTP, TCP or TTL here".into());
         }
         let mut state = self.lock();
         match state.all.get(&one.id) {
-            // Programs register again and again, to be sure.
+            // Programs often repeat their registration as a precaution.
             Some(known) if known.one == one && known.refusal.get().is_none() => return Ok(()),
             None if state.all.len() == MAX => {
                 return Err(format!("a proxy registers at most {MAX} instances"));
@@ -148,7 +152,7 @@ impl Registered {
             _ => {}
         }
         let reports = report_file(&self.dir, &one.id);
-        // What it said under other checks says nothing of these.
+        // A report for the previous checks does not apply to the new ones.
         if state.all.contains_key(&one.id) {
             remove(&reports)?;
         }
@@ -173,7 +177,7 @@ impl Registered {
             command: Vec::new(),
         };
         let (stop, stopped) = watch::channel(false);
-        // The one before ends first, and the new one waits for that.
+        // The previous agent stops first, and the new one waits for it.
         let agents = state.agents.clone().ok_or("the proxy is stopping")?;
         let place = agents.try_reserve().map_err(|e| format!("nothing more can begin now: {e}"))?;
         state.all.remove(&one.id);
@@ -183,7 +187,7 @@ impl Registered {
         Ok(())
     }
 
-    /// Waits until the cluster lists the instance. One that it refuses is forgotten.
+    /// Waits until the cluster lists the instance. A rejected registration is removed.
     async fn until_listed(&self, one: &Registration) -> Outcome {
         let name = self.instance(&one.id);
         loop {
@@ -206,12 +210,12 @@ impl Registered {
         }
     }
 
-    /// All instances go, and come back with the next start.
+    /// Stops all agents. The registrations are restored at the next start.
     pub fn stop(&self) {
         *self.lock() = State { all: BTreeMap::new(), agents: None };
     }
 
-    /// Deregisters instances that have failed for as long as they said.
+    /// Deregisters instances that have been failing for longer than their `gone_after`.
     pub async fn sweep(&self) {
         loop {
             tokio::time::sleep(SWEEP_EVERY).await;
@@ -220,7 +224,7 @@ impl Registered {
             if all.is_empty() {
                 continue;
             }
-            // Without an answer nobody knows how they are.
+            // Without a response, their health is unknown.
             let Ok(found) = self.client.instances(None).await else { continue };
             for one in all {
                 let Some(after) = one.gone_after else { continue };
@@ -275,7 +279,7 @@ impl Registrar for Registered {
     }
 
     fn deregister(&self, id: &str) -> Result<bool, String> {
-        // Else it would come back with the next start.
+        // Otherwise the next start would restore it.
         remove(&report_file(&self.dir, id)).and_then(|()| remove(&file(&self.dir, id)))?;
         synod_host::sync_dir(&self.dir).map_err(|e| format!("{}: {e}", self.dir.display()))?;
         Ok(self.lock().all.remove(id).is_some())
@@ -291,7 +295,7 @@ impl Registrar for Registered {
             (self.client.clone(), one.service.clone(), self.instance(&one.id));
         Box::pin(async move {
             let mut done = client.report_with(&service, &instance, healthy, &why).await;
-            // Programs report as soon as they have registered, which takes a moment.
+            // Programs report right after registering, before the instance may exist.
             for _ in 0..REPORTS {
                 if done.is_ok() {
                     break;
@@ -308,7 +312,7 @@ impl Registrar for Registered {
     }
 }
 
-/// Agents share one thread: they wait most of the time.
+/// Runs all agents on one thread, since they are mostly idle.
 fn run_agents(mut begin: mpsc::Receiver<Begin>, endpoints: Vec<String>) {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -330,6 +334,6 @@ fn run_agents(mut begin: mpsc::Receiver<Begin>, endpoints: Vec<String>) {
             });
         }
     });
-    // Those that were told to stop give their sessions back.
+    // Let stopping agents close their sessions.
     runtime.block_on(agents);
 }

@@ -1,7 +1,7 @@
-//! A node's part in sealing secrets: its master keys, and the page `/synod/secrets`.
+//! A node's master keys for sealing secrets, and the endpoint `/synod/secrets`.
 //!
-//! `GET` answers with one word, which is [`SEALED`] if the secrets are sealed and this node opens them.
-//! `POST` rotates them; with `?lost-key`, also if this node cannot open them.
+//! `GET` returns one word, which is [`SEALED`] if the secrets are sealed and this node can open
+//! them. `POST` rotates them; with `?lost-key`, even if this node cannot open them.
 
 use crate::Outcome;
 use crate::settings::Settings;
@@ -18,13 +18,13 @@ use synod_services::sealing::{MasterKeys, Sealer, State, rotate};
 
 /// The page's path.
 pub const PAGE: &str = "/synod/secrets";
-/// The page's answer where secret files can be written.
+/// The response when secret files can be written.
 pub const SEALED: &str = "sealed";
 /// A rotation needs this header, which a form on another site cannot send.
 pub const CONFIRM_HEADER: &str = "synod-action";
 /// The query of a rotation that gives up a lost key.
 pub const LOST_KEY: &str = "lost-key";
-/// The shortest line of a key file, in characters.
+/// Minimum length of a line in a key file, in characters.
 const KEY_CHARS_MIN: usize = 32;
 
 fn read_private(path: &Path) -> Outcome<String> {
@@ -37,7 +37,8 @@ fn read_private(path: &Path) -> Outcome<String> {
     Ok(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned())
 }
 
-/// Returns the Base64 text of each private key in a PEM file, without line ends, which a copy may change.
+/// Returns the Base64 text of each private key in a PEM file, without line breaks, which copying
+/// may change.
 fn private_keys(pem: &str) -> Vec<String> {
     let body = |block: &str| {
         let (body, _) = block.split_once("PRIVATE KEY-----")?.1.split_once("-----END")?;
@@ -74,8 +75,8 @@ pub(crate) fn master_keys(settings: &Settings) -> Outcome<MasterKeys> {
     Ok(keys)
 }
 
-/// Returns the source of what `synod doctor` says about this node. Without users, every client may
-/// read the secrets anyway.
+/// Returns a callback that reports this node's sealing problem to `synod doctor`. Unsealed secrets
+/// matter only with users, since otherwise every client may read them anyway.
 pub(crate) fn watch(keyspace: Keyspace) -> Arc<dyn Fn() -> Option<SealingProblem> + Send + Sync> {
     Arc::new(move || match keyspace.sealer().state() {
         State::WrongKey => Some(SealingProblem::WrongKey),
@@ -97,7 +98,7 @@ async fn check_keys(sealer: Sealer) {
     }
 }
 
-/// Adds the page, and checks this node's keys as soon as it reaches a quorum.
+/// Registers the page, and checks this node's keys as soon as it reaches a quorum.
 pub(crate) fn start(front: &mut Front, keyspace: &Keyspace) {
     if keyspace.sealer().state() != State::NoKey {
         tokio::spawn(check_keys(keyspace.sealer().clone()));

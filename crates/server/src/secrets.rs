@@ -1,4 +1,4 @@
-//! Whatever holds passwords, tokens or keys can be printed, and does not show them.
+//! Tests that `Debug` output never reveals passwords, tokens or keys.
 
 use crate::settings::Settings;
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -13,13 +13,13 @@ use synod_net::{Authority, MEMBER, Pair, Signer, Tls, TlsOptions};
 use synod_services::login::Jwt;
 
 const SECRET: &str = "hush-hush";
-/// The same as a header has it, behind `ann:`.
+/// `ann:` and the secret in Base64, as in a Basic authentication header.
 const BASIC: &str = "YW5uOmh1c2gtaHVzaA==";
 
 fn shows_nothing(what: &dyn Debug) {
     let text = format!("{what:?}");
     assert!(!text.contains("hush") && !text.contains(BASIC), "{text}");
-    // Nor as numbers.
+    // Also check for the secret as a byte array.
     let bytes = format!("{:?}", SECRET.as_bytes());
     assert!(!text.contains(bytes.trim_matches(['[', ']'])), "{text}");
 }
@@ -98,7 +98,7 @@ async fn private_keys_are_not_printed() {
     for pem in [text, key] {
         let (_, secret) = pem.split_once("PRIVATE KEY-----\n").expect("a key");
         let line = secret.lines().next().expect("a line");
-        // Neither as it stands in the file, nor as the numbers that it is.
+        // Check for both the Base64 text and the raw bytes.
         let bytes = BASE64_STANDARD.decode(line).expect("base64");
         let numbers = format!("{:?}", &bytes[bytes.len() - 8..]);
         assert!(!shown.contains(line), "{shown}");

@@ -1,6 +1,6 @@
-//! A cluster that is secure from its first start: one file, the same on all nodes, has its
-//! authority. Each node makes its own certificates by it, and a new cluster knows one user, root,
-//! who comes by a certificate of that authority.
+//! Secures a cluster from its first start. The cluster file, identical on all nodes, holds the CA,
+//! with which each node issues its own certificates. A new cluster has one user, root, who
+//! authenticates with a certificate from that CA.
 
 use crate::Outcome;
 use crate::settings::{Settings, members, urls};
@@ -17,10 +17,10 @@ use synod_net::{Authority, MEMBER, Pair, expires, self_signed};
 use synod_services::sealing::Sealer;
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
-/// How long a node's certificates are good, and after what time it makes new ones.
+/// Validity period and renewal interval of a node's certificates.
 const LIFE: Duration = Duration::from_secs(90 * 24 * 3_600);
 const RENEWED: Duration = Duration::from_secs(30 * 24 * 3_600);
-/// Certificates that nobody else has signed, and the keys to them: what clients are shown, and peers.
+/// Self-signed certificate and key files, for clients and for peers.
 const CLIENTS: (&str, &str) = ("clients.pem", "clients.key");
 const PEERS: (&str, &str) = ("peers.pem", "peers.key");
 
@@ -47,7 +47,7 @@ pub struct CertificateArgs {
     hosts: Vec<String>,
 }
 
-/// Writes a file that nobody else on this machine can read.
+/// Writes a file that only its owner can read.
 fn write_new(path: &Path, text: &str, mut options: std::fs::OpenOptions) -> Outcome {
     let written = options
         .write(true)
@@ -66,14 +66,14 @@ fn again() -> std::fs::OpenOptions {
 }
 
 impl ClusterFileArgs {
-    /// Makes the file.
+    /// Creates the cluster file.
     pub fn run(&self) -> Outcome {
         write_new(&self.file, &Authority::make()?, new())
     }
 }
 
 impl CertificateArgs {
-    /// Writes three files into the present folder.
+    /// Writes the certificate, its key and the CA certificate to the current directory.
     pub fn run(&self) -> Outcome {
         let user = &self.user;
         if user.is_empty() || user.contains('/') || user == MEMBER {
@@ -83,7 +83,7 @@ impl CertificateArgs {
         let Pair { cert, key } = authority.certify(user, self.hosts.clone(), DAY * self.days)?;
         let files = [(format!("{user}.pem"), cert), (format!("{user}.key"), key)];
         for (file, text) in &files {
-            // One that was made before stays good for whoever has it.
+            // Overwriting does not revoke an earlier certificate.
             write_new(Path::new(file), text, again())?;
         }
         write_new(Path::new("ca.pem"), &authority.pem(), again())?;
@@ -96,13 +96,13 @@ fn is_given(path: &Path) -> bool {
     !path.as_os_str().is_empty()
 }
 
-/// Fills in which certificates are this node's own.
+/// Fills in the paths of this node's generated certificates.
 pub fn complete(s: &mut Settings) {
     if is_given(&s.cluster_file) {
         complete_by_file(s);
     }
     let own = |file: &str| s.data_dir.join("tls").join(file);
-    // Whoever has certificates needs no others.
+    // Configured certificates take precedence over self-signed ones.
     let (cert, key) = (own(CLIENTS.0), own(CLIENTS.1));
     s.auto_tls &= !is_given(&s.cert_file) || s.cert_file == cert;
     if s.auto_tls {
@@ -115,7 +115,8 @@ pub fn complete(s: &mut Settings) {
     }
 }
 
-/// What follows from a cluster file: certificates by its authority, and TLS on all addresses.
+/// Applies the settings that a cluster file implies: certificates from its CA, and TLS on all
+/// addresses.
 fn complete_by_file(s: &mut Settings) {
     let own = |file: &str| s.data_dir.join("tls").join(file);
     let (cert, key) = (own("node.pem"), own("node.key"));
@@ -126,7 +127,7 @@ fn complete_by_file(s: &mut Settings) {
     if !is_given(&s.peer_cert_file) && !is_given(&s.peer_trusted_ca_file) {
         (s.peer_cert_file, s.peer_key_file) = (cert, key);
         s.peer_trusted_ca_file.clone_from(&s.cluster_file);
-        // The same authority has signed for users.
+        // The same CA also signs user certificates.
         s.peer_cert_allowed_cn = MEMBER.into();
     }
     for list in [
@@ -144,7 +145,7 @@ fn complete_by_file(s: &mut Settings) {
     }
 }
 
-/// By what others may call this node.
+/// Returns the host names and addresses for this node's certificate.
 fn hosts(s: &Settings) -> Vec<String> {
     let lists = [
         &s.advertise_client_urls,
@@ -161,7 +162,7 @@ fn hosts(s: &Settings) -> Vec<String> {
         let host = rest.trim_end_matches('/').rsplit_once(':').map_or(rest, |(host, _)| host);
         host.trim_start_matches('[').trim_end_matches(']').to_owned()
     };
-    // Clients that name buckets in the host.
+    // For virtual-hosted-style S3 requests.
     let domain = s.s3_domain.trim_matches('.');
     let buckets = match domain.is_empty() {
         true => Vec::new(),
@@ -190,8 +191,8 @@ fn certify(s: &Settings) -> Outcome {
     write_new(&folder.join("node.pem"), &cert, again())
 }
 
-/// Makes certificates that nobody else has signed, where there are none that are good for a while:
-/// others may have noted them.
+/// Creates self-signed certificates only if they are missing or expire soon, since others may have
+/// pinned them.
 fn certify_alone(s: &Settings) -> Outcome {
     let folder = s.data_dir.join("tls");
     let life = 365 * DAY * s.self_signed_cert_validity;
@@ -210,8 +211,8 @@ fn certify_alone(s: &Settings) -> Outcome {
     Ok(())
 }
 
-/// Makes this node's certificates, and new ones as long as it runs. A node that is alone makes the
-/// cluster file, too.
+/// Issues this node's certificates and renews them while it runs. A single-node cluster also
+/// creates the cluster file.
 pub fn prepare(settings: &Settings) -> Outcome {
     let file = &settings.cluster_file;
     let certify = match is_given(file) {
@@ -236,7 +237,8 @@ pub fn prepare(settings: &Settings) -> Outcome {
     Ok(())
 }
 
-/// Waits until a new cluster checks access and is sealed, as far as the settings provide for that.
+/// Waits until a new cluster has enabled authentication and sealing, as far as the settings call
+/// for them.
 pub async fn found(settings: &Settings, handle: &Handle) -> Outcome {
     let sealer = Sealer::new(handle.clone(), crate::sealing::master_keys(settings)?);
     // Users come first, because a cluster with a keyring no longer counts as new.
@@ -259,10 +261,10 @@ async fn found_users(settings: &Settings, handle: &Handle) -> Outcome {
     Ok(())
 }
 
-/// Where programs on this machine ask this node, its jobs among them.
+/// Returns the URL at which local programs, including jobs, reach this node.
 pub fn own_address(settings: &Settings, own: &Listen) -> String {
     if own.tls.is_some() {
-        // The certificate is for the address that others are told.
+        // The certificate is issued for the advertised address.
         return urls(&settings.advertise_client_urls).into_iter().next().unwrap_or_default();
     }
     let mut address = own.address;

@@ -1,19 +1,20 @@
-//! What a node tells the diagnosis of its series.
+//! Reports to the diagnosis when a node nears its series limit.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use synod_diagnose::Series;
 use synod_door_prom::Monitor;
 
-/// This part of the limit is nearly all. Less is enough while new ones are refused: a push that does not fit
-/// is refused as a whole, so the limit may never be reached.
+/// Fraction of the limit that triggers a report. It is lower while new series are being rejected: a
+/// push that does not fit is rejected whole, so the limit may never be reached.
 const NEARLY_ALL: f64 = 0.95;
 const WHILE_REFUSED: f64 = 0.5;
-/// How often they are counted. Finding the cause takes a look at each, so that is done less often.
+/// Polling intervals. Finding the cause scans every series, so it runs less often.
 const COUNT_EVERY: Duration = Duration::from_secs(2);
 const CAUSE_EVERY: Duration = Duration::from_secs(30);
 
-/// Looks at them for as long as anybody may ask. Call it within a runtime.
+/// Polls the series count until the returned callback is dropped. Must be called within a Tokio
+/// runtime.
 pub(crate) fn watch(monitor: Option<Monitor>) -> Arc<dyn Fn() -> Option<Series> + Send + Sync> {
     let Some(monitor) = monitor else { return Arc::new(|| None) };
     let known = Arc::<Mutex<Option<Series>>>::default();

@@ -1,6 +1,6 @@
-//! The settings of a node: flags, `SYNOD_*` variables and a TOML file, the same
-//! names in all three (a flag `--data-dir` is `SYNOD_DATA_DIR` and `data-dir`).
-//! A flag beats a variable, a variable beats the file, the file the default.
+//! A node's settings, from flags, `SYNOD_*` variables and a TOML file. Names correspond:
+//! `--data-dir`, `SYNOD_DATA_DIR` and `data-dir`. Flags override variables, which override the
+//! file, which overrides the defaults.
 
 use crate::etcd::duration_ms;
 pub use crate::places::{addresses, members, urls};
@@ -63,7 +63,7 @@ macro_rules! settings {
         }
 
         impl PartialSettings {
-            /// What is given here, else what is given in `below`, else the default.
+            /// Resolves each setting from `self`, then `below`, then its default.
             pub fn over(self, below: PartialSettings) -> Settings {
                 let default = Settings::default();
                 Settings { $($name: self.$name.or(below.$name).unwrap_or(default.$name),)* }
@@ -257,21 +257,21 @@ settings! {
     rebuild: bool = false, "SYNOD_REBUILD", "BOOL";
 }
 
-/// Addresses may hold passwords: only the node's name is shown.
+/// Shows only the node's name, because URLs may contain passwords.
 impl fmt::Debug for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Settings").field(&self.name).finish()
     }
 }
 
-/// A switch may stand alone: `--rebuild` is `--rebuild true`.
+/// Lets a boolean flag omit its value: `--rebuild` means `--rebuild true`.
 pub fn bare(arg: clap::Arg) -> clap::Arg {
     let switch = arg.get_value_names().is_some_and(|names| names[0] == "BOOL");
     if switch { arg.num_args(0..=1).default_missing_value("true") } else { arg }
 }
 
 impl ServerArgs {
-    /// The settings of all sources together.
+    /// Merges and validates the settings from all sources.
     pub fn resolve(&self) -> Outcome<Settings> {
         let file = match &self.config {
             Some(path) => toml_file::read(path)?,
@@ -279,7 +279,7 @@ impl ServerArgs {
         };
         let is_said = self.settings.listen_http_urls.is_some() || file.listen_http_urls.is_some();
         let mut settings = self.settings.clone().over(file);
-        // Nobody has asked for a way past the clients' certificates.
+        // The default HTTP address must not bypass the client certificates.
         let is_secure = |url: &String| url.starts_with("https://");
         if !is_said && urls(&settings.listen_client_urls).iter().all(is_secure) {
             settings.listen_http_urls = settings.listen_http_urls.replace("http://", "https://");
@@ -302,8 +302,8 @@ impl Settings {
         Strength { ciphers: urls(&self.cipher_suites), min, max }
     }
 
-    /// What has to be advertised in words, since the address that is listened on names no
-    /// machine: that setting, and the one with the address.
+    /// Returns the advertise setting that is missing for a wildcard listen address, and that listen
+    /// setting.
     pub fn not_advertised(&self) -> Option<(&'static str, &'static str)> {
         let missing =
             |advertised: &str, listen: &str| advertised.is_empty() && any_unspecified(listen);
@@ -317,7 +317,7 @@ impl Settings {
             .then_some(("initial-advertise-peer-urls", "listen-peer-urls"))
     }
 
-    /// Fills in what follows from other settings.
+    /// Fills in the settings derived from others.
     pub fn complete(&mut self) {
         if self.name.is_empty() {
             self.name = Settings::default().name;
@@ -330,12 +330,12 @@ impl Settings {
             self.advertise_client_urls = from_elsewhere(&self.listen_client_urls);
         }
         if self.initial_advertise_peer_urls.is_empty() {
-            // Where the others look for this member, if they are told.
+            // Default to this member's URLs in the initial cluster.
             let all = members(&self.initial_cluster).unwrap_or_default();
             let own = all.into_iter().filter(|(name, _)| *name == self.name).map(|(_, url)| url);
             let own: Vec<String> = own.collect();
             let listening = addresses("", &self.listen_peer_urls).unwrap_or_default();
-            // Otherwise somebody has forgotten to say where it listens.
+            // If they do not lead here, `listen-peer-urls` was probably forgotten.
             if own.iter().all(|url| leads_here(url, &listening)) {
                 self.initial_advertise_peer_urls = own.join(",");
             }
@@ -350,7 +350,7 @@ impl Settings {
         }
     }
 
-    /// Refuses what does not fit together.
+    /// Rejects inconsistent settings.
     pub fn check(&self) -> Outcome {
         self.protocol()?;
         if !self.advertise_s3_url.is_empty()
@@ -412,7 +412,7 @@ impl Settings {
         }
     }
 
-    /// What the host needs of them.
+    /// Returns the host configuration.
     pub fn host(&self) -> Outcome<Config> {
         crate::beginning::check(self)?;
         let consensus = Limits {
@@ -422,7 +422,6 @@ impl Settings {
             lease_reads: self.lease_reads,
             ..Limits::default()
         };
-        // etcd's: five seconds, and two of its own election time-outs.
         let cell = CellLimits { consensus, quota_bytes: self.quota_bytes, ..CellLimits::default() };
         Ok(Config {
             name: self.name.clone(),
@@ -435,7 +434,7 @@ impl Settings {
             token: self.initial_cluster_token.clone(),
             protocol: self.protocol()?,
             cell,
-            // Sessions may live as short; etcd's clients get more (the door).
+            // Sessions may be this short. The etcd API applies a higher minimum.
             lease_ttl_min: 1,
             tls: self.peer_tls()?,
             cache_bytes: self.cache_bytes,
@@ -453,7 +452,7 @@ impl Settings {
         Ok(Some(self.protocol.parse()?))
     }
 
-    /// What signs the tokens of users, if they are JSON Web Tokens.
+    /// Returns the token signer if user tokens are JSON Web Tokens.
     fn jwt(&self) -> Outcome<Option<Arc<Jwt>>> {
         let Some(options) = self.auth_token.strip_prefix("jwt") else {
             return match self.auth_token.as_str() {
@@ -481,7 +480,7 @@ impl Settings {
         Ok(Some(Arc::new(Jwt::new(signer, Duration::from_millis(ttl_ms)))))
     }
 
-    /// What the door needs of them.
+    /// Returns the etcd API configuration.
     pub fn door(&self) -> Outcome<EtcdConfig> {
         Ok(EtcdConfig {
             request_bytes_max: self.max_request_bytes,

@@ -1,18 +1,18 @@
-//! TOML files that people write, and what is wrong with them in plain words.
+//! Parses user-written TOML files, with readable error messages.
 
 use crate::Outcome;
 use serde::de::DeserializeOwned;
 use std::path::Path;
 use synod_base::{misfit, text_of};
 
-/// What a file says.
+/// Reads and parses a TOML file.
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Outcome<T> {
     let at = path.display();
     let bytes = std::fs::read(path).map_err(|e| format!("cannot read {at}: {e}"))?;
     text_of(&bytes).and_then(|text| parse(&text)).map_err(|why| format!("{at}: {why}"))
 }
 
-/// What a text says. The error names line and column.
+/// Parses TOML text. Errors give the line and column.
 pub fn parse<T: DeserializeOwned>(text: &str) -> Outcome<T> {
     toml::from_str(text).map_err(|e| {
         let start = e.span().map_or(0, |span| span.start);
@@ -27,7 +27,7 @@ pub fn parse<T: DeserializeOwned>(text: &str) -> Outcome<T> {
                 r"in double quotes \ begins a special character: write it as \\, or the text in single quotes"
                     .into()
             } else if toml::from_str::<toml::Table>(text).is_ok() {
-                // The words of the type that did not take it.
+                // The TOML is valid, so use the message of the type that rejected it.
                 e.message().to_owned()
             } else if line.contains('=') && rest.starts_with(char::is_alphabetic) {
                 "a text needs quotes around it".into()

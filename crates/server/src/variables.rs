@@ -1,10 +1,9 @@
-//! Variables that look like settings and are none: a misspelt one would else be
-//! passed over without a word.
+//! Warns about unknown environment variables, so that misspelled settings are not silently ignored.
 
 use std::collections::BTreeSet;
 use synod_agent::access::PASSWORD;
 
-/// What commands that run a program for a holder pass to it: it may be a node.
+/// Variables that Synod's commands pass to their child processes, which may be nodes.
 const GIVEN: [&str; 8] = [
     PASSWORD,
     "SYNOD_TOKEN",
@@ -16,7 +15,7 @@ const GIVEN: [&str; 8] = [
     "SYNOD_INSTANCE",
 ];
 
-/// The variables that any of these commands reads or passes on.
+/// Returns the variables that any of these commands reads or passes on.
 pub fn of(commands: &clap::Command) -> BTreeSet<String> {
     let mut names = GIVEN.map(str::to_owned).into();
     gather(commands, &mut names);
@@ -29,7 +28,7 @@ fn gather(command: &clap::Command, names: &mut BTreeSet<String>) {
     command.get_subcommands().for_each(|c| gather(c, names));
 }
 
-/// A line in the log for every variable with this prefix that is not known.
+/// Logs a warning for each unknown variable with this prefix.
 pub fn warn_unknown(prefix: &str, known: &BTreeSet<String>) {
     let names = std::env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
     for variable in unknown(prefix, known, names) {
@@ -46,8 +45,8 @@ fn unknown(
     names.filter(|name| own(name) && !is_of_kubernetes(name)).collect()
 }
 
-/// Whether Kubernetes sets it, in all pods, for a service of that name: `SYNOD_SERVICE_HOST`,
-/// `SYNOD_SERVICE_PORT_HTTP`, `SYNOD_PORT`, `SYNOD_PORT_2379_TCP_ADDR`.
+/// Returns whether this is a service variable that Kubernetes sets in all pods:
+/// `SYNOD_SERVICE_HOST`, `SYNOD_SERVICE_PORT_HTTP`, `SYNOD_PORT`, `SYNOD_PORT_2379_TCP_ADDR`.
 fn is_of_kubernetes(name: &str) -> bool {
     let words: Vec<&str> = name.split('_').skip(1).collect();
     let number = |word: &str| word.parse::<u16>().is_ok();

@@ -1,4 +1,4 @@
-//! `synod worker`: a machine that works for a cluster without being a member of it.
+//! `synod worker`: runs a cluster's jobs on a machine that is not a member.
 
 use crate::settings::Settings;
 use crate::worker_guard::{OutputGuard, Verifier};
@@ -14,7 +14,7 @@ use synod_jobs::{MachineSettings, Stop};
 use synod_net::{Tls, TlsOptions};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Concurrent streams of one connection: a page at a time is usual.
+/// Maximum concurrent streams per connection. Clients usually need one.
 const STREAMS: u32 = 100;
 
 /// Arguments of `synod worker`.
@@ -49,7 +49,8 @@ pub struct WorkerArgs {
     log_format: String,
 }
 
-/// The worker's key, for a cluster that issues no tickets. It survives a restart, as task records do.
+/// Loads or creates the worker's key, for clusters without tickets. Like task records, it survives
+/// restarts.
 fn key(data_dir: &Path) -> Outcome<String> {
     let path = data_dir.join("key");
     let failed = |e: std::io::Error| format!("{}: {e}", path.display());
@@ -65,7 +66,7 @@ fn key(data_dir: &Path) -> Outcome<String> {
     Ok(key)
 }
 
-/// Takes jobs until it is told to stop.
+/// Runs jobs until signaled to stop.
 pub fn run(args: WorkerArgs) -> Outcome {
     let (log_level, log_format) = (args.log_level.clone(), args.log_format.clone());
     node::start_logging(&Settings { log_level, log_format, ..Settings::default() })?;
@@ -77,7 +78,7 @@ async fn work(args: WorkerArgs) -> Outcome {
     let mut terminate = signal(SignalKind::terminate()).map_err(|e| e.to_string())?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
     let mut renew = signal(SignalKind::user_defined2()).map_err(|e| e.to_string())?;
-    // By this name another file may be found later.
+    // Resolve the path now: an upgrade may replace the file later.
     let program = std::env::current_exe().map_err(|e| format!("cannot find this program: {e}"))?;
     if let Some(file) = args.members.access.cluster_file() {
         return Err(jobs::exposes(file));
@@ -97,7 +98,7 @@ async fn work(args: WorkerArgs) -> Outcome {
     let with_key = format!("{scheme}://worker:{key}@{host}");
     let key_header = Access::default().header_at(&with_key).unwrap_or_default();
     let verifier = Arc::new(Verifier::new(args.members.endpoints.clone(), access().clone()));
-    // A user in the address keeps clients from sending their own passwords there.
+    // A user name in the URL keeps clients from sending their own passwords there.
     let url = match verifier.uses_tickets().await {
         true => format!("{scheme}://worker@{host}"),
         false => with_key,

@@ -1,8 +1,8 @@
-//! Decides who may read the output that a worker keeps.
+//! Authorizes reads of a worker's task output.
 //!
-//! In a cluster with users, only a [ticket](crate::job_tickets) counts. The worker's key counts while the
-//! cluster issues no tickets: it has no users, or its nodes are too old. Without an answer from a node,
-//! nobody is admitted.
+//! A cluster with users requires a [ticket](crate::job_tickets). The worker's key is accepted only
+//! while the cluster issues no tickets, because it has no users or its nodes are too old. If no
+//! node responds, access is denied.
 
 use crate::job_tickets::{INVALID, NO_USERS, VALID, VERIFY, parameter};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use synod_client::{Access, address_of, read_page};
 use synod_coord::{Kind, Need};
 use synod_http::{Admission, Caller, Guard, Refusal, Request};
 
-/// How long one node may take to verify a ticket.
+/// Timeout for one node to verify a ticket.
 const VERIFY_WITHIN: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,13 +24,13 @@ enum Verdict {
     NoAnswer,
 }
 
-/// Asks the cluster's nodes about tickets.
+/// Verifies tickets with the cluster's nodes.
 pub(crate) struct Verifier {
     endpoints: Vec<String>,
     access: Access,
-    /// The endpoint that answered last, and is asked first.
+    /// The endpoint that responded last, which is tried first.
     preferred: AtomicUsize,
-    /// Set once a node has judged a ticket, so that an older node cannot make the key count again.
+    /// Set once a node has verified a ticket, so that an older node cannot re-enable the key.
     has_seen_tickets: AtomicBool,
 }
 
@@ -40,7 +40,7 @@ impl Verifier {
         Verifier { endpoints, access, preferred, has_seen_tickets }
     }
 
-    /// Whether the cluster is known to issue tickets.
+    /// Returns whether the cluster is known to issue tickets.
     pub(crate) async fn uses_tickets(&self) -> bool {
         self.verify("", "").await == Verdict::Invalid
     }
@@ -58,7 +58,7 @@ impl Verifier {
                 (200, VALID) => Verdict::Valid,
                 (200, INVALID) => Verdict::Invalid,
                 (200, NO_USERS) => Verdict::NoTickets,
-                // A node without the page.
+                // An older node without the endpoint.
                 (401 | 403 | 404, _) if !self.has_seen_tickets.load(Relaxed) => {
                     fallback = Verdict::NoTickets;
                     continue;
@@ -72,7 +72,8 @@ impl Verifier {
         fallback
     }
 
-    /// Sends no password: a refusal of the worker's own user would look like a node without the page.
+    /// Sends no password, because a rejection of the worker's own user would look like a node
+    /// without the endpoint.
     async fn ask(&self, endpoint: &str, path: &str) -> Option<(u16, String)> {
         let stream = self.access.dial(endpoint, "http/1.1").await.ok()?;
         let (status, _, body) = read_page(stream, address_of(endpoint), path, "").await.ok()?;
@@ -84,7 +85,7 @@ fn encoded(text: &str) -> String {
     form_urlencoded::byte_serialize(text.as_bytes()).collect()
 }
 
-/// The guard of a worker's address.
+/// The guard of a worker's listener.
 pub(crate) struct OutputGuard {
     pub(crate) verifier: Arc<Verifier>,
     /// The `Authorization` header that holds the worker's key.

@@ -1,4 +1,4 @@
-//! The log as etcd writes it, for programs that read etcd's: JSON with `level`, `ts`, `caller` and `msg`.
+//! etcd's log format, for tools that parse it: JSON with `level`, `ts`, `caller` and `msg`.
 
 use serde_json::Value;
 use std::fmt::{self, Write};
@@ -9,10 +9,10 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// Named after the library by which etcd logs.
+/// The formatter, named after etcd's logging library.
 pub struct Zap;
 
-/// An entry's text, and its other fields as they are written.
+/// An entry's message and its other fields, already serialized.
 #[derive(Default)]
 struct Fields {
     message: String,

@@ -1,4 +1,4 @@
-//! ZooKeeper's clients of a node, and the page that shows their tree.
+//! A node's ZooKeeper listener, and the page that shows the znode tree.
 
 use crate::Outcome;
 use http::{Response, StatusCode};
@@ -12,11 +12,11 @@ use synod_services::access::{Asker, Method, asked_by, is_root};
 use synod_services::znode::Tree;
 use synod_services::{Keyspace, Kind};
 
-/// Of a node, the page shows so many children, and so many bytes of its data.
+/// Maximum children and data bytes shown per znode.
 const CHILDREN_MAX: usize = 500;
 const DATA_MAX: usize = 16 << 10;
 
-/// Listens for them, if the node is to.
+/// Starts the ZooKeeper server, if any addresses are configured.
 pub async fn open(
     listening: &[Listen],
     etcd: &synod_door_etcd::Etcd,
@@ -29,7 +29,7 @@ pub async fn open(
     opened.map(|server| Some(Arc::new(server))).map_err(|e| e.to_string())
 }
 
-/// What the diagnosis is told of them.
+/// Returns the ZooKeeper signals for the diagnosis.
 pub fn signals(server: &Server) -> ZooKeeper {
     let ((sessions, watches), troubles) = (server.counts(), server.troubles());
     let no_session = troubles.why_no_session().unwrap_or_default();
@@ -45,7 +45,7 @@ pub fn signals(server: &Server) -> ZooKeeper {
     told
 }
 
-/// Adds the page. Every node has the tree, also one that does not listen for its clients.
+/// Registers the page. Every node has the tree, even without a ZooKeeper listener.
 pub fn route(front: &mut Front, cell: &Keyspace) {
     let needs =
         |request: &Request| if only_reads(request.method()) { Need::User } else { Need::Root };
@@ -64,7 +64,7 @@ async fn page(cell: Keyspace, path: String) -> Response<Body> {
     if !path.starts_with('/') || path.contains('\0') {
         return refuse(StatusCode::BAD_REQUEST, format!("{path:?} is no path: one begins with /"));
     }
-    // People type `/a/` for `/a`.
+    // Accept `/a/` for `/a`.
     let path = Some(path.trim_end_matches('/')).filter(|path| !path.is_empty()).unwrap_or("/");
     match node(&cell, path).await {
         Ok(Some(found)) => respond(StatusCode::OK, "application/json", found.to_string()),
@@ -76,7 +76,8 @@ async fn page(cell: Keyspace, path: String) -> Response<Body> {
     }
 }
 
-/// A node as this member has it. What its ACL hides from others is shown to `root` alone.
+/// Describes a znode from the local replica. Only `root` sees what its ACL hides from anonymous
+/// clients.
 async fn node(cell: &Keyspace, path: &str) -> synod_services::Result<Option<Value>> {
     let tree = Tree::now(cell);
     let Some(node) = tree.node(path.as_bytes()).await? else { return Ok(None) };
@@ -97,7 +98,7 @@ async fn node(cell: &Keyspace, path: &str) -> synod_services::Result<Option<Valu
     Ok(Some(found))
 }
 
-/// As ZooKeeper's own command writes it, without the hash of a password.
+/// Formats an ACL entry as ZooKeeper's CLI does, without the password hash.
 fn entry(AclEntry { perms: allowed, to }: &AclEntry) -> String {
     let all = [perms::CREATE, perms::DELETE, perms::READ, perms::WRITE, perms::ADMIN];
     let letters = all.into_iter().zip("cdrwa".chars()).filter(|(perm, _)| allowed & perm != 0);
