@@ -300,7 +300,7 @@ impl Session {
     }
 
     /// Returns the time, by [`since_boot_ms`], until which a dependent process may run without
-    /// another renewal: the deadline minus the time to kill it.
+    /// another renewal: the deadline minus half of [`Session::kill_margin`].
     pub fn may_run_until_ms(&self) -> u64 {
         // Read this clock first, so that a pause between the two reads only shortens the result.
         let now = since_boot_ms();
