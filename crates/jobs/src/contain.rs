@@ -66,7 +66,7 @@ impl Containers {
 /// The result of preparing a placed task.
 pub(crate) enum Ready {
     /// The task can start, in a container if its job has an image.
-    Begins(Option<Container>, Order),
+    Begins(Option<Container>, Box<Order>),
     /// The task was stopped during the image pull, or the image cannot run.
     Ends(Result<Option<Run>, String>),
 }
@@ -96,7 +96,7 @@ impl Ready {
             }
         };
         match container {
-            Ok(container) => Ready::Begins(container, order),
+            Ok(container) => Ready::Begins(container, Box::new(order)),
             Err(why) => Ready::Ends(Err(why)),
         }
     }

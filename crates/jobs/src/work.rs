@@ -299,7 +299,7 @@ impl Work {
         let order = self.order(job, env, group);
         match Ready::of(&self.shared, job, group, order, asks, asked).await {
             Ready::Begins(container, order) => {
-                let done = match self.start(job, order).await {
+                let done = match self.start(job, *order).await {
                     Ok(keeper) => Ok(self.keep(job, before, keeper, asks, asked).await),
                     Err(e) => Err(format!("no keeper can be started: {e}")),
                 };

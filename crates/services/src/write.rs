@@ -2,7 +2,7 @@
 //! could steal a leader lock or bypass file cache invalidation.
 
 use crate::access::{Who, who};
-use crate::sealing::{seal_op, writes_secret};
+use crate::sealing::{State, seal_op, writes_secret};
 use crate::{Error, Keyspace, Result, Stamp, audit};
 use synod_coord::file::FILES;
 use synod_coord::{Keeper, Over, Sequencer, around_keyring, prefix_range, written_over};
@@ -92,6 +92,7 @@ impl Keyspace {
         }
         if let Op::Delete(delete) = &op
             && let Some(parts) = around_keyring(&delete.range)
+            && matches!(self.sealer().state(), State::Sealed | State::WrongKey)
         {
             return Box::pin(self.delete_parts(parts, delete.prev_kv, shown)).await;
         }

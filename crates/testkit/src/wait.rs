@@ -5,7 +5,8 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// Returns the factor in `TEST_TIME_SCALE`, or 1.
 fn time_scale() -> f64 {
@@ -31,13 +32,15 @@ pub fn wait_for<T, E: Display>(
     timeout: Duration,
     mut probe: impl FnMut() -> Result<T, E>,
 ) -> T {
-    let deadline = Instant::now() + scaled(timeout);
+    let (started, timeout) = (Instant::now(), scaled(timeout));
     loop {
         match probe() {
             Ok(value) => return value,
-            Err(last) => assert!(Instant::now() < deadline, "timed out waiting for {what}: {last}"),
+            Err(last) => assert!(started.elapsed() < timeout, "timed out waiting for {what}: {last}"),
         }
-        std::thread::sleep(POLL_INTERVAL);
+        // Most probes start a process. Without a backoff, a long wait takes the CPU from the
+        // servers that it waits for.
+        std::thread::sleep((started.elapsed() / 5).clamp(PAUSE_MIN, PAUSE_MAX));
     }
 }
 

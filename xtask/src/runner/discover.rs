@@ -9,6 +9,9 @@ use std::process::{Command, Stdio};
 /// the diagnosis to find nothing but the fault that they inject.
 const EXCLUSIVE: [&str; 3] = ["guest::", "explain::faults_are_named", "explain::postmortems::"];
 
+/// Prefixes of tests that take many minutes. They start first, so that a run does not end with them.
+const LONGEST: [&str; 2] = ["wheel::", "etcd_export::"];
+
 /// One test function.
 #[derive(Clone)]
 pub struct Test {
@@ -71,8 +74,8 @@ pub fn discover(root: &Path, selection: &[&str]) -> Result<Vec<Test>, String> {
         let names = list.lines().filter_map(|line| line.strip_suffix(": test"));
         tests.extend(names.map(|name| Test { name: name.to_owned(), ..executable.clone() }));
     }
-    // The manual's examples take longest by far, so they must not start last.
-    tests.sort_by_cached_key(|test| (!test.name.starts_with("wheel::"), test.to_string()));
+    let is_long = |test: &Test| LONGEST.iter().any(|prefix| test.name.starts_with(prefix));
+    tests.sort_by_cached_key(|test| (!is_long(test), test.to_string()));
     Ok(tests)
 }
 

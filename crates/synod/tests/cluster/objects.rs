@@ -15,16 +15,16 @@ use synod_testkit::require_peer;
 /// A file of more than the 8 MiB from which on the client sends parts.
 const LARGE: usize = 21 << 20;
 
-/// Writes objects at all nodes for some seconds, and prints which were acknowledged, with their bytes'
-/// MD5.
+/// Writes objects at all nodes until a file exists and 20 writes are acknowledged, or for five minutes.
+/// Prints the acknowledged keys with the MD5 of their data.
 const WRITER: &str = "
 import boto3, hashlib, os, sys, threading, time
 from botocore.config import Config
 config = Config(connect_timeout=1, read_timeout=20, retries={'max_attempts': 1})
-until, lines = time.time() + float(sys.argv[1]), []
+until, lines = time.time() + 300, []
 def write(number, url):
     client, n = boto3.client('s3', endpoint_url=url, config=config), 0
-    while time.time() < until:
+    while time.time() < until and not (os.path.exists(sys.argv[1]) and len(lines) >= 20):
         n, data = n + 1, os.urandom([10, 70000, 1500000][n % 3])
         try: client.put_object(Bucket='busy', Key=f'{number}/{n}', Body=data)
         except Exception: time.sleep(0.05)
@@ -295,9 +295,14 @@ fn is_there(nodes: usize, killed: usize) {
     let urls: Vec<String> = (0..nodes).map(|i| url(&cluster, i)).collect();
     aws.s3(&urls[0], &["mb", "s3://busy"]);
     let urls: Vec<&str> = urls.iter().map(String::as_str).collect();
-    let args = [&["-c", WRITER, "8"], &urls[..]].concat();
+    let stop = cluster.folder().join("stop");
+    let args = [&["-c", WRITER, stop.to_str().expect("a path")], &urls[..]].concat();
     let written = std::thread::scope(|scope| {
         let writer = scope.spawn(|| aws.run("python", &args));
+        until("the first object", || {
+            let objects = ["get", "--prefix", "--keys-only", "--limit=1", "synod/s3/object/busy/"];
+            !run(&cluster.endpoints(), &objects).stdout.is_empty()
+        });
         // The leader, and then another one before the first has all its copies.
         for _ in 0..2 {
             std::thread::sleep(Duration::from_secs(2));
@@ -312,6 +317,7 @@ fn is_there(nodes: usize, killed: usize) {
                 cluster.wait_node(victim);
             }
         }
+        std::fs::write(&stop, "").expect("a file");
         writer.join().expect("the writer ends")
     });
     assert!(written.lines().count() > 5, "{written}");

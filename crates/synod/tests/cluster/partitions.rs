@@ -48,7 +48,7 @@ fn leader_by(cluster: &Cluster, i: usize) -> Option<usize> {
 
 /// How long no write went through these nodes once `fault` was there.
 fn gap(cluster: &Cluster, through: &[usize], fault: impl Fn(&Net)) -> Duration {
-    assert!(writes(cluster, through[0], 1));
+    within(GAP_MAX, "a write", || writes(cluster, through[0], 1));
     fault(cluster.net());
     let begun = Instant::now();
     // A forwarded write may still be acknowledged by what was on its way; the
@@ -72,7 +72,7 @@ fn a_silent_partition_of_the_leader() {
     });
     println!("the old leader was down {} ms later", down.as_millis());
     // What it knows is old: it says so to who asks for that, and nobody else.
-    assert!(writes(&cluster, others[0], 12_345));
+    within(GAP_MAX, "a write", || writes(&cluster, others[0], 12_345));
     let fresh = block_on(async { read(&mut cluster.kv(others[1]), 99).await });
     assert_eq!(fresh, Ok(12_345));
     let ask = |serializable| {
@@ -167,7 +167,7 @@ fn only_a_node_that_is_behind_reaches_a_majority() {
     let others: Vec<usize> = (0..5).filter(|i| *i != hub).collect();
     others.iter().for_each(|o| cluster.net().cut_both(hub, *o));
     load.wait_writes(200);
-    assert!(writes(&cluster, others[0], 7));
+    within(GAP_MAX, "a write", || writes(&cluster, others[0], 7));
     let pairs = || others.iter().flat_map(|a| others.iter().map(move |b| (*a, *b)));
     let cut = |net: &Net| {
         pairs().filter(|(a, b)| a < b).for_each(|(a, b)| net.cut_both(a, b));

@@ -86,11 +86,12 @@ pub fn until(address: &str, query: &str, wanted: &str) {
 
 #[test]
 fn a_real_prometheus_scrapes_federates_writes_and_reads() {
-    let cluster = Cluster::with_settings(3, &SETTINGS);
+    // A scrape's timeout is at most its interval, which must leave a busy machine time to answer.
+    let cluster = Cluster::with_settings(3, &["--monitor-scrape-ms", "2000"]);
     let targets: Vec<String> = (0..3).map(|n| format!("\"{}\"", cluster.endpoint(n))).collect();
     let first = cluster.endpoint(0);
     let prometheus = Prometheus::start(&format!(
-        "global: {{scrape_interval: 500ms, scrape_timeout: 400ms, external_labels: {{from: real}}}}\n\
+        "global: {{scrape_interval: 2s, external_labels: {{from: real}}}}\n\
          scrape_configs:\n\
          - job_name: synod\n  static_configs: [{{targets: [{}]}}]\n\
          - job_name: federate\n  honor_labels: true\n  metrics_path: /federate\n  \
