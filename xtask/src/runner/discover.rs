@@ -5,9 +5,15 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Prefixes of cluster tests that run while no other test does. They measure CPU shares, or expect
-/// the diagnosis to find nothing but the fault that they inject.
-const EXCLUSIVE: [&str; 3] = ["guest::", "explain::faults_are_named", "explain::postmortems::"];
+/// Prefixes of cluster tests that run while no other test does. They saturate the machine, measure
+/// CPU shares, or expect the diagnosis to find nothing but the fault that they inject.
+const EXCLUSIVE: [&str; 5] = [
+    "explain::faults_are_named",
+    "explain::postmortems::",
+    "guest::",
+    "objects_faults::",
+    "scale::ten_thousand_locks",
+];
 
 /// Prefixes of tests that take many minutes. They start first, so that a run does not end with them.
 const LONGEST: [&str; 2] = ["wheel::", "etcd_export::"];

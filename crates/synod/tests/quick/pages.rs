@@ -28,6 +28,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/-/ready", ""),
     ("GET", "/console", ""),
     ("GET", "/", ""),
+    ("GET", "/synod/job/verify?task=a.0.1", ""),
     ("GET", "/metrics", "metrics"),
     ("GET", "/synod/cell", "metrics"),
     ("GET", "/synod/events", "metrics"),
@@ -54,6 +55,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("PUT", "/metrics/job/a", "push"),
     ("DELETE", "/metrics/job/a", "push"),
     ("GET", "/synod/job/output?task=a.0.1", "jobs"),
+    ("GET", "/synod/job/ticket?task=a.0.1", "jobs"),
     ("GET", "/synod/jobs", "jobs"),
     ("GET", "/synod/job/logs?job=a", "jobs"),
     ("POST", "/synod/action/stop?name=a", "jobs"),
@@ -64,6 +66,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     // However it is written, it is for who may see both it and other pages.
     ("GET", "/synod/job/output/?task=a.0.1", "root"),
     ("POST", "/synod/diagnosis", "root"),
+    ("POST", "/synod/secrets", "root"),
     ("POST", "/-/reload", "root"),
     ("PUT", "/api/v1/admin/wipe", "root"),
     ("GET", "/synod/log", "root"),
