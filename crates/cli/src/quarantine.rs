@@ -236,9 +236,12 @@ fn newest_version(blobs: &[&Quarantined]) -> Outcome<Vec<BlobId>> {
 mod tests {
     use super::*;
 
+    /// A blob's size, with its upload and part number if it is a part.
+    type Found<'a> = (u64, Option<(&'a str, u32)>);
+
     /// Plans blobs of one key, oldest first; returns their positions in each object.
-    fn planned(name: (&str, &str), blobs: &[(u64, Option<(&str, u32)>)]) -> Vec<Option<Vec<u8>>> {
-        let blob = |(id, (size, upload)): (u8, &(u64, Option<(&str, u32)>))| Quarantined {
+    fn planned(name: (&str, &str), blobs: &[Found]) -> Vec<Option<Vec<u8>>> {
+        let blob = |(id, (size, upload)): (u8, &Found)| Quarantined {
             blob: BlobId([id; 16]),
             bucket: name.0.into(),
             key: name.1.into(),

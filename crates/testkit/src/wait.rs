@@ -36,7 +36,9 @@ pub fn wait_for<T, E: Display>(
     loop {
         match probe() {
             Ok(value) => return value,
-            Err(last) => assert!(started.elapsed() < timeout, "timed out waiting for {what}: {last}"),
+            Err(last) => {
+                assert!(started.elapsed() < timeout, "timed out waiting for {what}: {last}")
+            }
         }
         // Most probes start a process. Without a backoff, a long wait takes the CPU from the
         // servers that it waits for.

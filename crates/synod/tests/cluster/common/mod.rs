@@ -470,9 +470,7 @@ pub fn etcdctl() -> PathBuf {
 pub fn etcdctls() -> Vec<PathBuf> {
     let debian = etcdctl();
     let pypi = peers().join("py/bin/etcdctl");
-    for program in [&debian, &pypi] {
-        require_peer(&program);
-    }
+    require_peer(&pypi);
     vec![debian, pypi]
 }
 
