@@ -203,7 +203,7 @@ pub async fn whole(mut body: Incoming, most: usize) -> Result<Bytes, Unread> {
 }
 
 /// Drains a body within limits, since most clients read the response only after sending everything.
-pub(crate) async fn pass_over(mut body: Incoming) {
+pub async fn pass_over(mut body: Incoming) {
     let mut left = PASSED_OVER_MAX;
     let reading = async {
         while let Some(Ok(frame)) = body.frame().await {

@@ -25,7 +25,7 @@ mod packed;
 mod page;
 mod slow;
 
-pub use body::{Arrival, Body, BoxError, Unread, respond, whole};
+pub use body::{Arrival, Body, BoxError, Unread, pass_over, respond, whole};
 pub use counts::{BadCredentials, Calls, Counts, Mistake, TAKEN_WITHIN, Until};
 pub use demand::{Asked, Deaf, Demand, Kind};
 pub use front::{

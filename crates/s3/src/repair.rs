@@ -389,7 +389,7 @@ impl Repair {
         let places = self.hub.peers.places(&others);
         for node in reading_order(&blob.0, &self.hub.name, &places) {
             let copied = match self.hub.peers.image(node, blob).await {
-                Ok(image) => receive(&self.hub, blob, image, Some(&mut self.pace))
+                Ok(mut image) => receive(&self.hub, blob, &mut image, Some(&mut self.pace))
                     .await
                     .map_err(|e| e.to_string()),
                 Err(e) => Err(e),

@@ -110,12 +110,17 @@ async fn answer_node(hub: &Arc<Hub>, request: Request) -> io::Result<Response<Bo
         (&Method::POST, "take") => {
             let from = synod_http::whole(body, NAME_MAX).await.map_err(|e| wrong(e.to_string()))?;
             let from = String::from_utf8(from.to_vec()).map_err(|e| wrong(e.to_string()))?;
-            let image = hub.peers.image(&from, blob).await.map_err(io::Error::other)?;
-            receive(hub, blob, image, None).await?;
+            let mut image = hub.peers.image(&from, blob).await.map_err(io::Error::other)?;
+            receive(hub, blob, &mut image, None).await?;
             Ok(Response::new(Body::empty()))
         }
         (&Method::PUT, "blob") => {
-            receive(hub, blob, body, None).await?;
+            let mut body = body;
+            if let Err(error) = receive(hub, blob, &mut body, None).await {
+                // If the connection closed now, the sender would take a full disk for a dead node.
+                synod_http::pass_over(body).await;
+                return Err(error);
+            }
             Ok(Response::new(Body::empty()))
         }
         (&Method::GET, "blob") => {
@@ -232,7 +237,7 @@ fn stream<R: Future<Output = io::Result<(u64, Vec<Bytes>)>> + Send>(
 pub async fn receive(
     hub: &Hub,
     blob: BlobId,
-    mut image: Incoming,
+    image: &mut Incoming,
     mut pace: Option<&mut Pace>,
 ) -> io::Result<u64> {
     let store = hub.store.clone();
