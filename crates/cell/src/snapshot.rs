@@ -31,6 +31,9 @@ use synod_mvcc::{
 };
 
 const RESEND_MS: u64 = 500;
+/// The receiver flushes the whole snapshot before it acknowledges the last chunk. The sender waits
+/// this many idle timeouts for that, because giving up would also drop the receiver's backlog.
+const INSTALL_IDLE_TIMEOUTS: u64 = 6;
 
 /// Streams that this node sends, and the one that it receives.
 pub(crate) struct Transfers<V: View> {
@@ -227,7 +230,9 @@ impl<S: Store> Cell<S> {
             let member = self.status.membership.all().contains(&to);
             // The idle timeout applies only while chunks are unacknowledged.
             let waits = !s.unacked.is_empty();
-            if !member || waits && self.now.since(s.heard) > self.limits.snapshot_idle_ms {
+            let timeouts = if s.complete { INSTALL_IDLE_TIMEOUTS } else { 1 };
+            let timeout = self.limits.snapshot_idle_ms * timeouts;
+            if !member || waits && self.now.since(s.heard) > timeout {
                 self.end_transfer(to, None, out);
                 continue;
             }

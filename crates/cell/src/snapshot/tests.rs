@@ -1,6 +1,7 @@
 //! Streams between cells that are held by hand: two that have something to send
 //! (each by itself, with learners that it never hears), one that has nothing.
 
+use super::INSTALL_IDLE_TIMEOUTS;
 use crate::cell::{Cell, CellInput, CellLimits, CellOutput};
 use crate::envelope::Work;
 use crate::event::CellEvent;
@@ -257,4 +258,18 @@ fn a_sender_that_reads_for_long_says_that_it_lives() {
     two.begin();
     flow(&mut two, &mut to, 9);
     assert_eq!(to.receives_from(), Some(NodeId(2)));
+}
+
+#[test]
+fn a_sender_waits_longer_while_the_receiver_installs() {
+    let (mut one, mut to) = (Member::source(1, 30), receiver());
+    one.begin();
+    while !one.cell.transfers.sending[&RECEIVER].complete {
+        flow(&mut one, &mut to, 1);
+    }
+    let idle = CellLimits::default().snapshot_idle_ms;
+    one.wait(2 * idle);
+    assert!(one.is_sending());
+    one.wait(INSTALL_IDLE_TIMEOUTS * idle);
+    assert!(!one.is_sending());
 }

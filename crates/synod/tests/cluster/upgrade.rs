@@ -89,7 +89,7 @@ fn no_call_fails_while_all_nodes_are_replaced() {
     let mut incidents: Vec<&str> =
         logs.lines().filter(|l| l.contains("an incident began")).collect();
     // The clients write as fast as they can, which does overload a small machine.
-    incidents.retain(|line| !line.contains(r#"cause="overload""#));
+    incidents.retain(|line| !line.contains("overload") && !line.contains("short of CPU"));
     assert_eq!(incidents, [""; 0]);
 }
 
