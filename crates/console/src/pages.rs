@@ -67,6 +67,55 @@ impl<A: Api> Api for Rooted<A> {
 
 #[cfg(test)]
 mod tests {
+    use synod_diagnose::{Cause, ReportedCause};
+
+    /// Returns the strings that `code` compares with a cause: directly, or through `includes` on
+    /// an array literal or a constant.
+    fn causes_in(code: &str) -> Vec<&str> {
+        let mut names = Vec::new();
+        for comparison in ["cause === \"", "cause !== \""] {
+            names.extend(code.split(comparison).skip(1).filter_map(|rest| rest.split('"').next()));
+        }
+        for (at, call) in code.match_indices(".includes(") {
+            let (before, after) = (&code[..at], &code[at + call.len()..]);
+            if !after.split(')').next().is_some_and(|argument| argument.ends_with("cause")) {
+                continue;
+            }
+            let array = if before.ends_with(']') {
+                before.rsplit('[').next()
+            } else {
+                let mut words = before.rsplit(|c: char| !c.is_alphanumeric() && c != '_');
+                let definition = format!("const {} = [", words.next().expect("a constant"));
+                code.split(definition.as_str()).nth(1)
+            };
+            let items = array.and_then(|array| array.split(']').next()).expect("an array");
+            names.extend(items.split('"').skip(1).step_by(2));
+        }
+        names
+    }
+
+    #[test]
+    fn scripts_name_only_existing_causes() {
+        let scripts = super::FILES.iter().filter(|(name, _)| name.ends_with(".js"));
+        let code: String = scripts.map(|(_, bytes)| String::from_utf8_lossy(bytes)).collect();
+        let names = causes_in(&code);
+        // One from an array literal and one from a constant, to show that the search works.
+        assert!(names.contains(&"no quorum") && names.contains(&"check flaps"), "{names:?}");
+        for name in names {
+            assert!(Cause::ALL.iter().any(|cause| cause.as_str() == name), "{name:?} is no cause");
+        }
+    }
+
+    #[test]
+    fn known_and_unknown_causes_round_trip_through_json() {
+        let known = Cause::ALL.iter().map(|cause| ReportedCause::Known(*cause));
+        for cause in known.chain([ReportedCause::Unknown("solar flare".into())]) {
+            let json = serde_json::json!(cause);
+            assert_eq!(json, cause.as_str());
+            assert_eq!(serde_json::from_value::<ReportedCause>(json).expect("a cause"), cause);
+        }
+    }
+
     #[test]
     fn every_file_is_served() {
         let folder = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/pages"));

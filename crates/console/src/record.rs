@@ -174,10 +174,18 @@ impl Recording {
                 self.keep(|| ToWrite::Incidents(self.incidents(), unix_ms(now)));
             }
             for Past { incident, .. } in begun {
-                tracing::warn!(cause = incident.cause, node = incident.node, "an incident began");
+                tracing::warn!(
+                    cause = incident.cause.as_str(),
+                    node = incident.node,
+                    "an incident began"
+                );
             }
             for Past { incident, .. } in ended {
-                tracing::info!(cause = incident.cause, node = incident.node, "an incident is over");
+                tracing::info!(
+                    cause = incident.cause.as_str(),
+                    node = incident.node,
+                    "an incident is over"
+                );
             }
             let events = handle.events_after(since);
             since = events.last().map_or(since, |event| event.at);
@@ -231,7 +239,7 @@ impl Recording {
             .filter(|since| unix_ms(SystemTime::now()) > since + SICK_MS)?;
         let id = u64::from_str_radix(&to.id, 16).ok()?;
         let done = tokio::time::timeout(HAND_OVER_WITHIN, handle.transfer(Some(NodeId(id)))).await;
-        let (cause, to) = (incident.cause, &to.name);
+        let (cause, to) = (incident.cause.as_str(), &to.name);
         match done {
             Ok(Ok(())) => {
                 tracing::warn!(cause, node = to, "handed leadership over, since this node is sick");

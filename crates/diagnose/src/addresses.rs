@@ -1,5 +1,6 @@
 //! Detects a member's address being answered by a different member.
 
+use crate::cause::Cause;
 use crate::judge::{Certainty, Incident, told};
 use crate::links::{heard, returns};
 use crate::signals::Node;
@@ -35,7 +36,7 @@ pub(crate) fn incident(nodes: &[Node]) -> Option<Incident> {
         _ => format!("Other members answer at the addresses of {}", names.join(" and ")),
     };
     Some(Incident {
-        cause: "wrong address",
+        cause: Cause::WrongAddress,
         node: names.join("-"),
         what,
         certainty: Certainty::Certain,
@@ -51,13 +52,13 @@ pub(crate) fn incident(nodes: &[Node]) -> Option<Incident> {
 
 #[cfg(test)]
 mod tests {
-    use crate::Certainty;
     use crate::judge::tests::{causes, without_n2};
     use crate::signals::Peer;
+    use crate::{Cause, Certainty};
 
     #[test]
     fn who_answers_in_the_place_of_another_is_not_taken_for_its_end() {
-        let wrong = [("wrong address", "n2".to_owned(), Certainty::Certain)];
+        let wrong = [(Cause::WrongAddress, "n2".to_owned(), Certainty::Certain)];
         let silent = Peer { suspected: true, ..Peer::default() };
         assert_eq!(causes(without_n2(Peer { another: true, ..silent.clone() })), wrong);
         let with = |instead: &str| {
@@ -66,6 +67,6 @@ mod tests {
             causes(nodes)
         };
         assert_eq!(with("n3"), wrong);
-        assert_eq!(with("its successor")[0].0, "node down");
+        assert_eq!(with("its successor")[0].0, Cause::NodeDown);
     }
 }

@@ -1,6 +1,7 @@
 //! Links incidents to the changes that may have caused them. A suspect is not proof: it is a recent
 //! change whose kind and location fit the incident.
 
+use crate::cause::Cause;
 use crate::changes::{Changed, Kind, Timeline};
 use crate::judge::{Diagnosis, Incident};
 
@@ -12,35 +13,50 @@ const SEEN_LATE_MS: u64 = 6_000;
 const LOAD_LINGERS_MS: u64 = 30_000;
 
 /// Returns the kinds of change that can lead to `cause`: at the same location, and anywhere.
-fn suspects(cause: &str) -> (&'static [Kind], &'static [Kind]) {
+fn suspects(cause: Cause) -> (&'static [Kind], &'static [Kind]) {
     use Kind::*;
     match cause {
-        "service down" | "bad version" | "check flaps" | "instance fails requests" => {
-            (&[Service, Deployment], &[])
+        Cause::ServiceDown
+        | Cause::BadVersion
+        | Cause::CheckFlaps
+        | Cause::InstanceFailsRequests => (&[Service, Deployment], &[]),
+        Cause::NoQuorum | Cause::NoLeader => (&[], &[Stop, Member, Setting, Version, Certificate]),
+        Cause::NodeDown | Cause::LeaderDown => (&[Stop, Member], &[]),
+        Cause::NodeEnded | Cause::NodeStartsSlowly | Cause::NodeStandsStill => {
+            (&[Setting, Version], &[])
         }
-        "no quorum" | "no leader" => (&[], &[Stop, Member, Setting, Version, Certificate]),
-        "node down" | "leader down" => (&[Stop, Member], &[]),
-        "node ended" | "node starts slowly" | "node stands still" => (&[Setting, Version], &[]),
-        "link cut" | "node cut off" => (&[Setting, Version, Certificate, Member], &[]),
-        "wrong address" => (&[Start, Setting, Member], &[]),
-        "member returns" | "promises forgotten" => (&[Start], &[]),
-        "data differ" => (&[], &[Version, Start]),
-        "certificate ended" => (&[Certificate, Clock], &[]),
-        "clock differs" | "clocks went back" => (&[Clock], &[]),
-        "short of CPU" | "short of memory" | "open files" | "overload" | "disk nearly full" => {
-            (&[Setting, Version], &[Load, Deployment])
+        Cause::LinkCut | Cause::NodeCutOff => (&[Setting, Version, Certificate, Member], &[]),
+        Cause::WrongAddress => (&[Start, Setting, Member], &[]),
+        Cause::MemberReturns | Cause::PromisesForgotten => (&[Start], &[]),
+        Cause::DataDiffer => (&[], &[Version, Start]),
+        Cause::CertificateEnded => (&[Certificate, Clock], &[]),
+        Cause::ClockDiffers | Cause::ClocksWentBack => (&[Clock], &[]),
+        Cause::ShortOfCpu
+        | Cause::ShortOfMemory
+        | Cause::OpenFiles
+        | Cause::Overload
+        | Cause::DiskNearlyFull => (&[Setting, Version], &[Load, Deployment]),
+        Cause::SlowDisk => (&[Setting, Version], &[]),
+        Cause::QuotaUsedUp => (&[], &[Setting, Cell, Load]),
+        Cause::LeasesRenewedLate => (&[Load], &[Deployment]),
+        Cause::WritesCollide => (&[], &[Load, Deployment]),
+        Cause::LeasesEnded | Cause::Deadlock => (&[], &[Deployment]),
+        Cause::LargeReads | Cause::TooManyConnections | Cause::TooManySeries => {
+            (&[], &[Deployment])
         }
-        "slow disk" => (&[Setting, Version], &[]),
-        "quota used up" => (&[], &[Setting, Cell, Load]),
-        "leases renewed late" => (&[Load], &[Deployment]),
-        "writes collide" => (&[], &[Load, Deployment]),
-        "leases ended" | "deadlock" => (&[], &[Deployment]),
-        "large reads" | "too many connections" | "too many series" => (&[], &[Deployment]),
-        "bad credentials" => (&[], &[Users]),
-        "objects lost" => (&[], &[Member]),
-        "zookeeper refuses" | "zookeeper sessions lost" => (&[], &[Users, Certificate, Setting]),
-        "no workers" | "no scheduler" => (&[], &[Drain, Stop, Setting]),
-        _ => (&[], &[]),
+        Cause::BadCredentials => (&[], &[Users]),
+        Cause::ObjectsLost => (&[], &[Member]),
+        Cause::ZookeeperRefuses | Cause::ZookeeperSessionsLost => {
+            (&[], &[Users, Certificate, Setting])
+        }
+        Cause::NoWorkers | Cause::NoScheduler => (&[], &[Drain, Stop, Setting]),
+        Cause::NodeStoodStill
+        | Cause::SlowLink
+        | Cause::PacketsLost
+        | Cause::LargePacketsLost
+        | Cause::InodesUsedUp
+        | Cause::ClientDoesNotRead
+        | Cause::WatchIsCompacted => (&[], &[]),
     }
 }
 
@@ -115,14 +131,14 @@ mod tests {
             let incident = Incident { cause, ..of_inodes(node, String::new(), String::new()) };
             timeline.fitting(&incident, began * 60_000).map(|change| change.at_ms / 60_000)
         };
-        assert_eq!(minute("service down", "web", 10), Some(3));
-        assert_eq!(minute("service down", "web-3", 10), None);
-        assert_eq!(minute("service down", "web", 30), None, "it is too long ago");
-        assert_eq!(minute("link cut", "n1-n2", 10), Some(2));
-        assert_eq!(minute("link cut", "n1-n3", 10), None);
-        assert_eq!(minute("node down", "n3", 6), Some(5));
-        assert_eq!(minute("node down", "n3", 10), None, "it has run since");
-        assert_eq!(minute("packets lost", "n2", 10), None);
+        assert_eq!(minute(Cause::ServiceDown, "web", 10), Some(3));
+        assert_eq!(minute(Cause::ServiceDown, "web-3", 10), None);
+        assert_eq!(minute(Cause::ServiceDown, "web", 30), None, "it is too long ago");
+        assert_eq!(minute(Cause::LinkCut, "n1-n2", 10), Some(2));
+        assert_eq!(minute(Cause::LinkCut, "n1-n3", 10), None);
+        assert_eq!(minute(Cause::NodeDown, "n3", 6), Some(5));
+        assert_eq!(minute(Cause::NodeDown, "n3", 10), None, "it has run since");
+        assert_eq!(minute(Cause::PacketsLost, "n2", 10), None);
     }
 
     #[test]
@@ -132,7 +148,7 @@ mod tests {
         nodes[0].signals.as_mut().expect("it answers").asks = vec![asks];
         [1_000, 100_000].into_iter().for_each(|at_ms| timeline.hear(at_ms, &nodes));
         let overload =
-            Incident { cause: "overload", ..of_inodes("", String::new(), String::new()) };
+            Incident { cause: Cause::Overload, ..of_inodes("", String::new(), String::new()) };
         let named = |began_ms| timeline.fitting(&overload, began_ms).map(|change| change.at_ms);
         assert_eq!([named(99_000), named(200_000)], [Some(1_000), None]);
     }

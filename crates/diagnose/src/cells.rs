@@ -1,5 +1,6 @@
 //! Detects leaderless cells and alarms that make a cell reject requests.
 
+use crate::cause::Cause;
 use crate::judge::{Certainty, Incident, told};
 use crate::signals::{Cell, Node, Signals};
 use std::collections::BTreeSet;
@@ -56,7 +57,7 @@ fn alarms(nodes: &[Node], cell: Option<&str>) -> Vec<Incident> {
         Some(name) => format!("raise it with `synod cell change {name} --quota-bytes BYTES`"),
     };
     let full = incident(
-        "quota used up",
+        Cause::QuotaUsedUp,
         format!("The keyspace{of_it} has reached its quota"),
         "nothing that needs space is written, also when a service fails; reads and deletes go on",
         raised("NOSPACE"),
@@ -66,7 +67,7 @@ fn alarms(nodes: &[Node], cell: Option<&str>) -> Vec<Incident> {
         ),
     );
     let differs = incident(
-        "data differ",
+        Cause::DataDiffer,
         format!("A member's data{of_it} differ from the others'"),
         "all writes and all reads of the newest data are refused",
         raised("CORRUPT"),
@@ -91,7 +92,7 @@ fn leaderless(nodes: &[Node], name: &str) -> Option<Incident> {
     }
     let seconds = members().map(|(.., cell)| cell.leaderless_ms / 1_000).min()?;
     Some(Incident {
-        cause: "no leader",
+        cause: Cause::NoLeader,
         node: String::new(),
         what: format!("Cell {name} has no leader"),
         certainty: Certainty::Certain,
@@ -132,7 +133,7 @@ mod tests {
         cell.leaderless_ms = LEADERLESS_MS;
         let found = incidents(&nodes(&cell));
         let causes: Vec<_> = found.iter().map(|incident| incident.cause).collect();
-        assert_eq!(causes, ["quota used up", "no leader"]);
+        assert_eq!(causes, [Cause::QuotaUsedUp, Cause::NoLeader]);
         assert!(found[0].what.contains("of cell orders"), "{}", found[0].what);
         assert!(found[0].remedy.contains("compact --cell orders"), "{}", found[0].remedy);
         // One that knows a leader is enough.

@@ -1,6 +1,7 @@
 //! Reports members that lost their consensus promises, because an old copy of their data was
 //! restored or their disk lost synced writes. They rejoin as new members.
 
+use crate::cause::Cause;
 use crate::judge::{Certainty, Incident, Warning, told};
 use crate::signals::Node;
 
@@ -13,7 +14,7 @@ const REMEDY: &str = "if somebody put a copy of its data back, do not: a member 
 pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     let learns = told(nodes).filter(|(_, signals)| !signals.forgot.is_empty() && !signals.votes);
     let incident = |(node, signals): (&Node, &crate::Signals)| Incident {
-        cause: "promises forgotten",
+        cause: Cause::PromisesForgotten,
         node: node.name.clone(),
         what: format!("{} had forgotten what it promised, and is made anew", node.name),
         certainty: Certainty::Certain,
@@ -51,7 +52,7 @@ mod tests {
             [Node { name: "n2".into(), signals: Some(signals), ..Node::default() }]
         };
         let found = incidents(&node(false, 1_000));
-        assert_eq!((found[0].cause, &*found[0].node), ("promises forgotten", "n2"));
+        assert_eq!((found[0].cause, &*found[0].node), (Cause::PromisesForgotten, "n2"));
         assert_eq!(found[0].evidence, std::slice::from_ref(&forgot));
         assert_eq!(warnings(&node(false, 1_000)), []);
         assert_eq!(incidents(&node(true, 1_000)), []);

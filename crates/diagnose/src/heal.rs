@@ -1,16 +1,65 @@
 //! Automatic remediation of incidents.
 
+use crate::cause::Cause;
 use crate::judge::{Certainty, Diagnosis, Incident, told};
 use crate::signals::Node;
 
-/// Causes that slow down all writes only if the affected node is the leader.
-const SICK: [&str; 3] = ["slow disk", "short of CPU", "short of memory"];
+/// Returns whether `cause` slows down all writes only if the affected node is the leader.
+fn slows_leader(cause: Cause) -> bool {
+    match cause {
+        Cause::SlowDisk | Cause::ShortOfCpu | Cause::ShortOfMemory => true,
+        Cause::NoQuorum
+        | Cause::NoLeader
+        | Cause::NodeDown
+        | Cause::LeaderDown
+        | Cause::NodeEnded
+        | Cause::NodeStartsSlowly
+        | Cause::NodeStandsStill
+        | Cause::NodeStoodStill
+        | Cause::NodeCutOff
+        | Cause::MemberReturns
+        | Cause::PromisesForgotten
+        | Cause::WrongAddress
+        | Cause::LinkCut
+        | Cause::SlowLink
+        | Cause::PacketsLost
+        | Cause::LargePacketsLost
+        | Cause::DiskNearlyFull
+        | Cause::InodesUsedUp
+        | Cause::OpenFiles
+        | Cause::Overload
+        | Cause::ClockDiffers
+        | Cause::ClocksWentBack
+        | Cause::CertificateEnded
+        | Cause::QuotaUsedUp
+        | Cause::DataDiffer
+        | Cause::ObjectsLost
+        | Cause::LeasesRenewedLate
+        | Cause::LeasesEnded
+        | Cause::WritesCollide
+        | Cause::Deadlock
+        | Cause::ClientDoesNotRead
+        | Cause::LargeReads
+        | Cause::BadCredentials
+        | Cause::WatchIsCompacted
+        | Cause::TooManyConnections
+        | Cause::TooManySeries
+        | Cause::ZookeeperRefuses
+        | Cause::ZookeeperSessionsLost
+        | Cause::ServiceDown
+        | Cause::BadVersion
+        | Cause::CheckFlaps
+        | Cause::InstanceFailsRequests
+        | Cause::NoWorkers
+        | Cause::NoScheduler => false,
+    }
+}
 
 /// Returns the incident for which node `own` should transfer leadership, and the successor. Returns
 /// `None` if it is not the leader, is healthy, or has no better successor.
 pub fn successor<'a>(found: &'a Diagnosis, own: &str) -> Option<(&'a Incident, &'a Node)> {
     let sick =
-        |name: &str| found.incidents.iter().find(|i| i.node == name && SICK.contains(&i.cause));
+        |name: &str| found.incidents.iter().find(|i| i.node == name && slows_leader(i.cause));
     let (node, signals) = told(&found.nodes).find(|(node, _)| node.name == own)?;
     let incident = sick(own).filter(|i| i.certainty == Certainty::Certain)?;
     if signals.leader != node.id {
@@ -54,7 +103,7 @@ mod tests {
             successor(&found, own).map(|(why, to)| (why.cause, to.name.clone()))
         };
         let sick = || vec![node(1, 1, 400.0), node(2, 1, 1.0), node(3, 1, 1.0)];
-        assert_eq!(to(sick(), "n1"), Some(("slow disk", "n3".into())));
+        assert_eq!(to(sick(), "n1"), Some((Cause::SlowDisk, "n3".into())));
         assert_eq!(to(sick(), "n2"), None, "it does not lead");
         let well = vec![node(1, 1, 1.0), node(2, 1, 1.0), node(3, 1, 1.0)];
         assert_eq!(to(well, "n1"), None);

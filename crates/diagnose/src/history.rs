@@ -30,11 +30,11 @@ struct Open {
     seen: u32,
 }
 
-/// An incident's identity: its cause and location.
+/// An incident's identity: its cause's name and its location.
 type Key = (&'static str, String);
 
 fn key(incident: &Incident) -> Key {
-    (incident.cause, incident.node.clone())
+    (incident.cause.as_str(), incident.node.clone())
 }
 
 /// Trims a newest-first list of incidents to the retention limit. Takes from each cause in turn, so
@@ -77,7 +77,7 @@ impl History {
             counted.map(|open| Past { until_ms: Some(at_ms), ..open.past }).collect();
         if !ended.is_empty() {
             let over = ended.iter().cloned().chain(self.over.drain(..)).collect();
-            self.over = remembered(over, |past| past.incident.cause);
+            self.over = remembered(over, |past| past.incident.cause.as_str());
         }
         (begun, ended)
     }
@@ -100,11 +100,12 @@ impl History {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cause::Cause;
     use crate::judge::{Certainty, judge};
 
     fn found(nodes: &[&str]) -> Diagnosis {
         let incident = |node: &&str| Incident {
-            cause: "slow disk",
+            cause: Cause::SlowDisk,
             node: (*node).into(),
             what: String::new(),
             certainty: Certainty::Certain,
@@ -148,7 +149,7 @@ mod tests {
     fn hundreds_of_one_cause_push_out_no_other() {
         let names: Vec<String> = (0..500).map(|i| format!("s{i}")).collect();
         let mut services = found(&names.iter().map(String::as_str).collect::<Vec<_>>());
-        services.incidents.iter_mut().for_each(|one| one.cause = "service down");
+        services.incidents.iter_mut().for_each(|one| one.cause = Cause::ServiceDown);
         let mut history = History::default();
         (0..3).for_each(|at| drop(history.look(at, &found(&["n1"]))));
         (3..6).for_each(|at| drop(history.look(at, &services)));

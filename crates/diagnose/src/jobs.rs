@@ -1,5 +1,6 @@
 //! Detects problems that keep jobs from running.
 
+use crate::cause::Cause;
 use crate::judge::{Certainty, Incident, Warning};
 use crate::signals::{Failing, Jobs, Node, Service};
 
@@ -40,7 +41,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     };
     if jobs.nodes == 0 {
         return vec![incident(
-            "no workers",
+            Cause::NoWorkers,
             "Jobs wait, and no node takes any",
             tasks(jobs.waiting),
             "start `synod worker` on the machines that are to run them, or nodes with `--jobs`",
@@ -48,7 +49,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     }
     if !jobs.placed {
         return vec![incident(
-            "no scheduler",
+            Cause::NoScheduler,
             "Jobs wait, and no node places them",
             format!("{}, and nobody holds the lock synod/job/office", tasks(jobs.waiting)),
             "look into the logs of the nodes that take jobs: each of them would place jobs if it could",
@@ -64,7 +65,7 @@ pub(crate) fn of_services(nodes: &[Node], registered: &[Service]) -> Vec<Inciden
     let known = |name: &str| registered.iter().find(|service| service.name == name);
     let reasons = jobs.crashing.iter().chain(&jobs.hopeless);
     let down = jobs.down.iter().filter(|name| known(name).is_none()).map(|name| Incident {
-        cause: "service down",
+        cause: Cause::ServiceDown,
         node: name.clone(),
         what: format!("The service {name} has no instance: none can start"),
         certainty: Certainty::Certain,
@@ -81,7 +82,7 @@ pub(crate) fn of_services(nodes: &[Node], registered: &[Service]) -> Vec<Inciden
     let failing = jobs.failing.iter().filter(passes).map(|one| {
         let Failing { service, instance, requests, failed } = one;
         Incident {
-            cause: "instance fails requests",
+            cause: Cause::InstanceFailsRequests,
             node: service.clone(),
             what: format!("The instance {instance} of {service} answers requests with errors"),
             certainty: Certainty::Certain,
@@ -145,7 +146,7 @@ mod tests {
             |name: &str, healthy| Service { name: name.into(), healthy, ..Service::default() };
         let found = of_services(&nodes, &[service("web", 2)]);
         let causes: Vec<_> = found.iter().map(|one| (one.cause, &*one.node)).collect();
-        assert_eq!(causes, [("service down", "db"), ("instance fails requests", "web")]);
+        assert_eq!(causes, [(Cause::ServiceDown, "db"), (Cause::InstanceFailsRequests, "web")]);
         assert_eq!(found[0].evidence, ["no node has role=master"]);
         // The registry knows that these are down.
         assert_eq!(of_services(&nodes, &[service("web", 0), service("db", 0)]), []);
@@ -157,13 +158,13 @@ mod tests {
             let signals = Signals { leader: "a".into(), jobs, ..Signals::default() };
             vec![Node { id: "a".into(), signals: Some(signals), ..Node::default() }]
         };
-        let causes = |jobs: &Jobs| -> Vec<&str> {
+        let causes = |jobs: &Jobs| -> Vec<Cause> {
             incidents(&node(jobs.clone())).iter().map(|incident| incident.cause).collect()
         };
         let mut jobs = Jobs { waiting: 2, waits_s: 60, ..Jobs::default() };
-        assert_eq!(causes(&jobs), ["no workers"]);
+        assert_eq!(causes(&jobs), [Cause::NoWorkers]);
         jobs.nodes = 3;
-        assert_eq!(causes(&jobs), ["no scheduler"]);
+        assert_eq!(causes(&jobs), [Cause::NoScheduler]);
         jobs.placed = true;
         assert!(causes(&jobs).is_empty() && warnings(&node(jobs.clone())).is_empty());
         jobs.hopeless = vec![("train".into(), "9 GPUs needed".into())];

@@ -1,5 +1,6 @@
 //! Derives incidents and warnings from signals.
 
+use crate::cause::Cause;
 use crate::changes::Changed;
 use crate::signals::{Change, Node, Service, Signals};
 use crate::{
@@ -50,7 +51,7 @@ pub enum Certainty {
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Incident {
     /// The machine-readable cause.
-    pub cause: &'static str,
+    pub cause: Cause,
     /// The affected node, link, service or client; empty for the whole cluster.
     pub node: String,
     /// A one-sentence description.
@@ -271,7 +272,7 @@ fn no_quorum(nodes: &[Node]) -> Option<Incident> {
         ),
     };
     Some(Incident {
-        cause: if majority { "no leader" } else { "no quorum" },
+        cause: if majority { Cause::NoLeader } else { Cause::NoQuorum },
         node: String::new(),
         what: what.into(),
         certainty: Certainty::Certain,
@@ -291,7 +292,7 @@ fn full_disk(node: &Node) -> Option<Incident> {
     }
     let gib = |bytes: u64| bytes as f64 / f64::from(1 << 30);
     Some(Incident {
-        cause: "disk nearly full",
+        cause: Cause::DiskNearlyFull,
         node: node.name.clone(),
         what: format!("{}'s disk is nearly full", node.name),
         certainty: Certainty::Certain,
@@ -348,7 +349,7 @@ fn slow_disk(node: &Node, nodes: &[Node]) -> Option<Incident> {
         )
     });
     Some(Incident {
-        cause: "slow disk",
+        cause: Cause::SlowDisk,
         node: node.name.clone(),
         what: match alone {
             true => format!("{}'s disk is slow", node.name),
@@ -395,7 +396,7 @@ pub(crate) mod tests {
         names.iter().map(node).collect()
     }
 
-    pub fn causes(nodes: Vec<Node>) -> Vec<(&'static str, String, Certainty)> {
+    pub fn causes(nodes: Vec<Node>) -> Vec<(Cause, String, Certainty)> {
         let judged = judge(nodes, &[]).incidents;
         judged.into_iter().map(|i| (i.cause, i.node, i.certainty)).collect()
     }
@@ -442,11 +443,11 @@ pub(crate) mod tests {
             node.signals.as_mut().expect("it answers").alarms = vec!["NOSPACE".into()];
         }
         let all = causes(nodes.clone());
-        assert_eq!(all, [("quota used up", String::new(), Certainty::Certain)]);
+        assert_eq!(all, [(Cause::QuotaUsedUp, String::new(), Certainty::Certain)]);
         let own = nodes[2].signals.as_mut().expect("it answers");
         (own.disk, own.alarms) = (Some((1 << 30, 100 << 30)), vec!["CORRUPT".into()]);
         let all: Vec<_> = causes(nodes).into_iter().map(|(cause, ..)| cause).collect();
-        assert_eq!(all, ["data differ", "quota used up", "disk nearly full"]);
+        assert_eq!(all, [Cause::DataDiffer, Cause::QuotaUsedUp, Cause::DiskNearlyFull]);
     }
 
     #[test]
@@ -454,7 +455,7 @@ pub(crate) mod tests {
         let mut nodes = cluster();
         let own = nodes[1].signals.as_mut().expect("it answers");
         own.files = Some((930, 1_024));
-        assert_eq!(causes(nodes.clone()), [("open files", "n2".into(), Certainty::Certain)]);
+        assert_eq!(causes(nodes.clone()), [(Cause::OpenFiles, "n2".into(), Certainty::Certain)]);
         nodes[1].signals.as_mut().expect("it answers").files = Some((800, 1_024));
         assert_eq!(causes(nodes), []);
     }
@@ -463,7 +464,7 @@ pub(crate) mod tests {
     fn a_slow_disk_is_named() {
         let mut nodes = cluster();
         nodes[1].signals.as_mut().expect("it answers").write_ms = 480.0;
-        assert_eq!(causes(nodes.clone()), [("slow disk", "n2".into(), Certainty::Certain)]);
+        assert_eq!(causes(nodes.clone()), [(Cause::SlowDisk, "n2".into(), Certainty::Certain)]);
         for node in &mut nodes {
             node.signals.as_mut().expect("it answers").write_ms = 400.0;
         }
@@ -516,14 +517,14 @@ pub(crate) mod tests {
         let cause = |peer| causes(without_n2(peer)).remove(0);
         let of = |cause, certainty| (cause, "n2".to_owned(), certainty);
         let refused = Peer { refused: true, ..silent.clone() };
-        assert_eq!(cause(refused), of("node down", Certainty::Certain));
+        assert_eq!(cause(refused), of(Cause::NodeDown, Certainty::Certain));
         let stands = Peer { connected: true, ..silent.clone() };
-        assert_eq!(cause(stands), of("node stands still", Certainty::Likely));
-        assert_eq!(cause(silent), of("node down", Certainty::Likely));
+        assert_eq!(cause(stands), of(Cause::NodeStandsStill, Certainty::Likely));
+        assert_eq!(cause(silent), of(Cause::NodeDown, Certainty::Likely));
         let well = Peer { connected: true, ..Peer::default() };
-        assert_eq!(cause(well.clone()), of("node cut off", Certainty::Possible));
+        assert_eq!(cause(well.clone()), of(Cause::NodeCutOff, Certainty::Possible));
         let busy = Peer { round_trip_ms: 300.0, wire_ms: 40.0, ..well };
-        assert_eq!(cause(busy), of("short of CPU", Certainty::Likely));
+        assert_eq!(cause(busy), of(Cause::ShortOfCpu, Certainty::Likely));
     }
 
     #[test]
@@ -534,10 +535,10 @@ pub(crate) mod tests {
         nodes[2].signals = None;
         let found = judge(nodes, &[]);
         let quorum = &found.incidents[0];
-        assert_eq!((quorum.cause, quorum.remedy.contains("n2")), ("no quorum", false));
+        assert_eq!((quorum.cause, quorum.remedy.contains("n2")), (Cause::NoQuorum, false));
         assert!(quorum.remedy.starts_with("start n3 again"), "{}", quorum.remedy);
         let of_n2 = found.incidents.iter().find(|i| i.node == "n2").expect("it is named");
-        assert_eq!(of_n2.cause, "member returns");
+        assert_eq!(of_n2.cause, Cause::MemberReturns);
         assert!(found.warnings.iter().all(|w| !w.what.contains("n2")), "{:?}", found.warnings);
     }
 
@@ -552,10 +553,10 @@ pub(crate) mod tests {
             (incidents, judged.warnings.len())
         };
         let certain = Certainty::Certain;
-        assert_eq!(said("sync failed", 1_000), (vec![("node ended", certain)], 0));
+        assert_eq!(said("sync failed", 1_000), (vec![(Cause::NodeEnded, certain)], 0));
         // A restart is no incident, as long as it is one.
         assert_eq!(said(ASKED_TO, 5_000), (vec![], 1));
-        assert_eq!(said(ASKED_TO, 90_000), (vec![("node down", certain)], 0));
+        assert_eq!(said(ASKED_TO, 90_000), (vec![(Cause::NodeDown, certain)], 0));
     }
 
     #[test]
@@ -568,7 +569,7 @@ pub(crate) mod tests {
         };
         cut(0, "n3");
         cut(2, "n1");
-        assert_eq!(causes(nodes), [("link cut", "n1-n3".into(), Certainty::Certain)]);
+        assert_eq!(causes(nodes), [(Cause::LinkCut, "n1-n3".into(), Certainty::Certain)]);
     }
 
     #[test]
@@ -577,7 +578,7 @@ pub(crate) mod tests {
         let of_n3 = &mut nodes[0].signals.as_mut().expect("it answers").peers[1];
         (of_n3.large_lost, of_n3.sent, of_n3.lost) = (true, 100, 0.2);
         nodes[2].signals.as_mut().expect("it answers").peers[0].suspected = true;
-        assert_eq!(causes(nodes), [("large packets lost", "n1-n3".into(), Certainty::Likely)]);
+        assert_eq!(causes(nodes), [(Cause::LargePacketsLost, "n1-n3".into(), Certainty::Likely)]);
     }
 
     #[test]
@@ -590,7 +591,7 @@ pub(crate) mod tests {
                     if ends.contains(&"n1") && ends.contains(&"n3") { 180.0 } else { 0.4 };
             }
         }
-        assert_eq!(causes(nodes), [("slow link", "n1-n3".into(), Certainty::Certain)]);
+        assert_eq!(causes(nodes), [(Cause::SlowLink, "n1-n3".into(), Certainty::Certain)]);
     }
 
     #[test]
@@ -606,9 +607,9 @@ pub(crate) mod tests {
             causes(nodes).into_iter().map(|(cause, node, _)| (cause, node)).collect::<Vec<_>>()
         };
         let one = with(&|from, to| (from, to) == ("n1", "n3"));
-        assert_eq!(one, [("packets lost", "n1-n3".into())]);
+        assert_eq!(one, [(Cause::PacketsLost, "n1-n3".into())]);
         let all = with(&|from, to| [from, to].contains(&"n2"));
-        assert_eq!(all, [("packets lost", "n2".into())]);
+        assert_eq!(all, [(Cause::PacketsLost, "n2".into())]);
     }
 
     #[test]
@@ -619,22 +620,22 @@ pub(crate) mod tests {
             causes(nodes).into_iter().map(|(cause, node, _)| (cause, node)).collect::<Vec<_>>()
         };
         let starved: &dyn Fn(&mut Signals) = &|s| (s.late, s.cpu_wait) = (0.6, 0.7);
-        assert_eq!(with(starved, &[1]), [("short of CPU", "n2".into())]);
-        assert_eq!(with(starved, &[0, 1, 2]), [("overload", String::new())]);
+        assert_eq!(with(starved, &[1]), [(Cause::ShortOfCpu, "n2".into())]);
+        assert_eq!(with(starved, &[0, 1, 2]), [(Cause::Overload, String::new())]);
         let swaps: &dyn Fn(&mut Signals) = &|s| (s.memory_wait, s.memory) = (0.5, Some((8, 100)));
         let waits: &dyn Fn(&mut Signals) = &|s| (s.memory_wait, s.memory) = (0.5, Some((81, 100)));
         assert_eq!(with(waits, &[2]), []);
         let back: &dyn Fn(&mut Signals) = &|s| s.clock_back_ms = 300_000;
-        assert_eq!(with(back, &[0, 1, 2]), [("clocks went back", String::new())]);
+        assert_eq!(with(back, &[0, 1, 2]), [(Cause::ClocksWentBack, String::new())]);
         assert_eq!(with(back, &[1]), [], "it was set right");
         let no_inodes: &dyn Fn(&mut Signals) = &|s| s.inodes = Some((3, 1_000_000));
-        assert_eq!(with(no_inodes, &[1]), [("inodes used up", "n2".into())]);
-        assert_eq!(with(swaps, &[2]), [("short of memory", "n3".into())]);
+        assert_eq!(with(no_inodes, &[1]), [(Cause::InodesUsedUp, "n2".into())]);
+        assert_eq!(with(swaps, &[2]), [(Cause::ShortOfMemory, "n3".into())]);
         let stood: &dyn Fn(&mut Signals) = &|s| s.stood_ms = 4_000;
-        assert_eq!(with(stood, &[2]), [("node stood still", "n3".into())]);
+        assert_eq!(with(stood, &[2]), [(Cause::NodeStoodStill, "n3".into())]);
         let mut nodes = cluster();
         nodes[2].ahead_ms = 37_000;
-        assert_eq!(causes(nodes)[0].0, "clock differs");
+        assert_eq!(causes(nodes)[0].0, Cause::ClockDiffers);
     }
 
     #[test]
@@ -648,12 +649,12 @@ pub(crate) mod tests {
             signals.leaders.push(Change { to: "n2".into(), ago_ms: 700 });
             signals.peers[0] = Peer { id: "n1".into(), suspected: true, ..Peer::default() };
         }
-        assert_eq!(causes(nodes.clone()), [("leader down", "n1".into(), Certainty::Likely)]);
+        assert_eq!(causes(nodes.clone()), [(Cause::LeaderDown, "n1".into(), Certainty::Likely)]);
         nodes[1].signals = None;
         let last = nodes[2].signals.as_mut().expect("it answers");
         last.peers.iter_mut().for_each(|peer| peer.suspected = true);
         let all = causes(nodes);
-        assert_eq!(all[0], ("no quorum", String::new(), Certainty::Certain));
+        assert_eq!(all[0], (Cause::NoQuorum, String::new(), Certainty::Certain));
         assert_eq!(all.len(), 3);
     }
 }

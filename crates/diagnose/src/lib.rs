@@ -9,6 +9,7 @@
 
 mod addresses;
 mod blame;
+mod cause;
 mod cells;
 mod changes;
 mod checks;
@@ -30,6 +31,7 @@ mod signals;
 mod snapshots;
 mod zookeeper;
 
+pub use cause::{Cause, ReportedCause};
 pub use changes::{Changed, Kind, Timeline};
 pub use checks::{Checked, Checks, Turn};
 pub use heal::successor;

@@ -1,6 +1,7 @@
 //! Detects down, stalled and partitioned members, and bad links, from the members' views of their
 //! peers.
 
+use crate::cause::Cause;
 use crate::judge::{ASKED_TO, Certainty, Incident, told};
 use crate::runs_out::{self, NO_INODES};
 use crate::signals::{End, Node, Peer, Signals};
@@ -68,7 +69,7 @@ fn ended(node: &Node, end: &End, led: Option<String>) -> Incident {
         false => format!("mend that, and start {name} again with its data directory"),
     };
     Incident {
-        cause: if asked { "node down" } else { "node ended" },
+        cause: if asked { Cause::NodeDown } else { Cause::NodeEnded },
         node: name.clone(),
         what,
         certainty: Certainty::Certain,
@@ -84,7 +85,7 @@ fn ended(node: &Node, end: &End, led: Option<String>) -> Incident {
 fn returning(node: &Node) -> Incident {
     let name = &node.name;
     Incident {
-        cause: "member returns",
+        cause: Cause::MemberReturns,
         node: name.clone(),
         what: format!("{name} runs without its data, and waits until the cluster lets it in again"),
         certainty: Certainty::Certain,
@@ -132,22 +133,22 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
              the manual says how to replace a member (docs/operate/members.md)",
             node.name
         );
-        ("node down", Certainty::Certain, "does not run", remedy)
+        (Cause::NodeDown, Certainty::Certain, "does not run", remedy)
     } else if node.starts_ms.is_some() && all(is_silent) {
         evidence.push("its port for peers is open, and that for clients is not yet".into());
         let remedy =
             format!("look in {}'s log for what it waits for, and leave it running", node.name);
-        ("node starts slowly", Certainty::Likely, "has been starting for over a minute", remedy)
+        (Cause::NodeStartsSlowly, Certainty::Likely, "has been starting for over a minute", remedy)
     } else if all(is_silent) && heard.iter().any(|(_, peer)| stands(peer)) {
         evidence.push("its machine takes what is sent to it, the process does not".into());
         let remedy = format!(
             "resume the process on {} (kill -CONT), or end it and start it again",
             node.name
         );
-        ("node stands still", Certainty::Likely, "stands still: it is paused, or hangs", remedy)
+        (Cause::NodeStandsStill, Certainty::Likely, "stands still: it is paused, or hangs", remedy)
     } else if all(is_silent) {
         let remedy = format!("check {}'s machine and its network, then start the node", node.name);
-        ("node down", Certainty::Likely, "does not run, or is cut off", remedy)
+        (Cause::NodeDown, Certainty::Likely, "does not run, or is cut off", remedy)
     } else if machine::any_late(nodes) {
         // Some peer hears it, and CPU starvation explains the late response.
         return None;
@@ -161,20 +162,20 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
             node.name
         );
         (
-            "short of CPU",
+            Cause::ShortOfCpu,
             Certainty::Likely,
             "answers late: it gets too little of a processor",
             remedy,
         )
     } else if heard.iter().any(|(_, peer)| is_silent(peer)) {
         let remedy = format!("check the links between {} and the others", node.name);
-        ("node cut off", Certainty::Possible, "is cut off from some of the others", remedy)
+        (Cause::NodeCutOff, Certainty::Possible, "is cut off from some of the others", remedy)
     } else {
         let remedy = format!("check the link from here to {}", node.url);
         let what = "does not answer here, but its peers hear it";
-        ("node cut off", Certainty::Possible, what, remedy)
+        (Cause::NodeCutOff, Certainty::Possible, what, remedy)
     };
-    let cause = if led.is_some() && cause == "node down" { "leader down" } else { cause };
+    let cause = if led.is_some() && cause == Cause::NodeDown { Cause::LeaderDown } else { cause };
     let role = if led.is_some() { ", which led," } else { "" };
     Some(Incident {
         cause,
@@ -220,7 +221,7 @@ pub(crate) fn narrow(nodes: &[Node]) -> Vec<Incident> {
     let one = |(a, b): (&Node, &Node)| {
         let (a, b) = (&a.name, &b.name);
         Incident {
-            cause: "large packets lost",
+            cause: Cause::LargePacketsLost,
             node: format!("{a}-{b}"),
             what: format!("Large messages do not arrive between {a} and {b}"),
             certainty: Certainty::Likely,
@@ -269,7 +270,7 @@ pub(crate) fn cuts(nodes: &[Node]) -> Vec<Incident> {
                 }
             };
             found.push(Incident {
-                cause: "link cut",
+                cause: Cause::LinkCut,
                 node: format!("{}-{}", a.name, b.name),
                 what,
                 certainty: if both { Certainty::Certain } else { Certainty::Likely },
@@ -321,7 +322,7 @@ pub(crate) fn slow(nodes: &[Node]) -> Vec<Incident> {
             continue;
         }
         found.push(Incident {
-            cause: "slow link",
+            cause: Cause::SlowLink,
             node: format!("{}-{}", a.name, b.name),
             what: format!("The link between {} and {} is slow", a.name, b.name),
             certainty: Certainty::Certain,
@@ -374,7 +375,7 @@ pub(crate) fn lossy(nodes: &[Node]) -> Vec<Incident> {
         format!("{:.0} % of the packets between {} and {} are lost", part * 100.0, a.name, b.name)
     };
     let incident = |node: String, what: String, evidence: Vec<String>, remedy: String| Incident {
-        cause: "packets lost",
+        cause: Cause::PacketsLost,
         node,
         what,
         certainty: Certainty::Likely,

@@ -1,5 +1,6 @@
 //! Diagnoses client load: dominant clients, slow watchers, expired leases and write contention.
 
+use crate::cause::Cause;
 use crate::judge::{Certainty, Incident, told};
 use crate::signals::{Asks, Node, Signals, Waits};
 use std::collections::BTreeMap;
@@ -74,7 +75,7 @@ pub(crate) fn culprit(nodes: &[(&Node, &Signals)]) -> Option<(Vec<String>, Strin
 pub(crate) fn deaf(nodes: &[Node]) -> Vec<Incident> {
     let all = told(nodes).flat_map(|(node, signals)| signals.deaf.iter().map(move |d| (node, d)));
     let one = |(node, (client, streams)): (&Node, &(String, u64))| Incident {
-        cause: "client does not read",
+        cause: Cause::ClientDoesNotRead,
         node: node.name.clone(),
         what: format!("{client} does not read what {} sends it", node.name),
         certainty: Certainty::Certain,
@@ -104,7 +105,7 @@ pub(crate) fn leases(nodes: &[Node]) -> Option<Incident> {
     let (certainty, since_ms) = (Certainty::Certain, None);
     match late.filter(|_| ended >= LEASES_WANTED) {
         Some(((client, _), rate)) => Some(Incident {
-            cause: "leases renewed late",
+            cause: Cause::LeasesRenewedLate,
             node: client.into(),
             what: format!("{client} loses its leases: it renews them too late"),
             evidence: vec![
@@ -123,7 +124,7 @@ pub(crate) fn leases(nodes: &[Node]) -> Option<Incident> {
             change: None,
         }),
         None => (ended >= LEASES).then(|| Incident {
-            cause: "leases ended",
+            cause: Cause::LeasesEnded,
             node: String::new(),
             what: format!("{ended} leases ended within seconds"),
             evidence: vec!["nobody renewed them in time".into()],
@@ -155,7 +156,7 @@ pub(crate) fn collisions(nodes: &[Node]) -> Option<Incident> {
     let losers = lost.into_iter().filter(|(kind, _)| kind.1 == keys);
     let ((client, _), _) = losers.max_by(|a, b| a.1.total_cmp(&b.1))?;
     Some(Incident {
-        cause: "writes collide",
+        cause: Cause::WritesCollide,
         node: keys.into(),
         what: format!("Most transactions on {keys} find their condition false"),
         certainty: Certainty::Likely,
@@ -181,7 +182,7 @@ pub(crate) fn deadlock(nodes: &[Node]) -> Option<Incident> {
         None => format!("{who} waits until {whom} is over"),
     });
     Some(Incident {
-        cause: "deadlock",
+        cause: Cause::Deadlock,
         node: String::new(),
         what: "Holders of locks wait for each other".into(),
         certainty: Certainty::Certain,
@@ -264,7 +265,7 @@ mod tests {
             leases(&[node(Signals { leases_ended, vain, ..Signals::default() })])
                 .map(|i| (i.cause, i.node))
         };
-        assert_eq!(with(30), Some(("leases renewed late", "ann@10.0.0.8".into())));
+        assert_eq!(with(30), Some((Cause::LeasesRenewedLate, "ann@10.0.0.8".into())));
         // It renews one that it lost long ago.
         assert_eq!(with(0), None);
     }

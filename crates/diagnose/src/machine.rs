@@ -1,5 +1,6 @@
 //! Detects problems with a node's machine: CPU, memory, file descriptors and clocks.
 
+use crate::cause::Cause;
 use crate::judge::{Certainty, Incident, Warning, told};
 use crate::load;
 use crate::signals::{Node, Signals};
@@ -48,7 +49,7 @@ pub(crate) fn is_late(signals: &Signals) -> bool {
     signals.late >= LATE
 }
 
-fn incident(cause: &'static str, node: &str, what: String, harm: &str) -> Incident {
+fn incident(cause: Cause, node: &str, what: String, harm: &str) -> Incident {
     Incident {
         cause,
         node: node.into(),
@@ -77,7 +78,7 @@ fn files((node, signals): (&Node, &Signals)) -> Option<Incident> {
             "see on its machine who has so many connections (`ss -tnp`), and give {name} a higher limit \
              (LimitNOFILE in its unit, or `ulimit -n`)"
         ),
-        ..incident("open files", name, what, harm)
+        ..incident(Cause::OpenFiles, name, what, harm)
     })
 }
 
@@ -125,7 +126,7 @@ fn cpu(nodes: &[Node]) -> Vec<Incident> {
         return vec![Incident {
             evidence: late.iter().map(evidence).chain(who).collect(),
             remedy,
-            ..incident("overload", "", what.into(), harm)
+            ..incident(Cause::Overload, "", what.into(), harm)
         }];
     }
     let one = |all: &(&Node, &Signals)| {
@@ -140,7 +141,7 @@ fn cpu(nodes: &[Node]) -> Vec<Incident> {
             remedy: format!(
                 "see what else runs on {name}'s machine, or raise the limit of its container"
             ),
-            ..incident("short of CPU", name, what, &harm)
+            ..incident(Cause::ShortOfCpu, name, what, &harm)
         }
     };
     late.iter().map(one).collect()
@@ -161,7 +162,7 @@ fn memory((node, signals): (&Node, &Signals)) -> Option<Incident> {
         ],
         remedy: format!("end what uses the memory of {name}'s machine, or lower cache-bytes there"),
         ..incident(
-            "short of memory",
+            Cause::ShortOfMemory,
             name,
             format!("{name}'s machine is short of memory"),
             "it swaps, or ends processes, this node perhaps among them",
@@ -179,7 +180,7 @@ fn stood((node, signals): (&Node, &Signals)) -> Option<Incident> {
              another host"
         ),
         ..incident(
-            "node stood still",
+            Cause::NodeStoodStill,
             name,
             format!("{name} stood still a moment ago"),
             "it lost its leadership, if it led, and clients waited",
@@ -200,7 +201,7 @@ fn clocks(nodes: &[Node]) -> Vec<Incident> {
             evidence: vec![format!("it is {seconds:.1} s {way} the others'")],
             remedy: format!("check the time service (NTP) on {name}"),
             ..incident(
-                "clock differs",
+                Cause::ClockDiffers,
                 name,
                 format!("{name}'s clock is wrong"),
                 "its samples and log lines have wrong times; certificates may seem to have ended",
@@ -230,7 +231,7 @@ fn clocks_back(nodes: &[Node]) -> Option<Incident> {
              samples are taken again then"
         ),
         ..incident(
-            "clocks went back",
+            Cause::ClocksWentBack,
             "",
             "The nodes' clocks went back".into(),
             "new samples are refused as too old, so graphs and alerts stand still; keys and leases go on",

@@ -1,5 +1,6 @@
 //! Detects repeated client mistakes in an otherwise healthy cluster.
 
+use crate::cause::Cause;
 use crate::judge::{Certainty, Incident, told};
 use crate::signals::{Asks, Mistakes, Node, Series, Signals};
 use std::collections::BTreeMap;
@@ -44,7 +45,7 @@ fn most(nodes: &[Node], of: fn(&Mistakes) -> &Vec<Asks>) -> Option<Asks> {
 
 fn large_reads(Asks { client, keys, rate, open, .. }: Asks) -> Incident {
     Incident {
-        cause: "large reads",
+        cause: Cause::LargeReads,
         what: format!("{client} reads all keys below \"{keys}\" again and again"),
         certainty: Certainty::Certain,
         harm: "each answer takes a node's memory and processor, and other requests wait".into(),
@@ -60,7 +61,7 @@ fn large_reads(Asks { client, keys, rate, open, .. }: Asks) -> Incident {
 
 fn bad_credentials(Asks { client, call, rate, .. }: Asks) -> Incident {
     Incident {
-        cause: "bad credentials",
+        cause: Cause::BadCredentials,
         what: format!("{client} keeps asking with credentials that are not valid"),
         certainty: Certainty::Certain,
         harm: "these requests are refused".into(),
@@ -76,7 +77,7 @@ fn bad_credentials(Asks { client, call, rate, .. }: Asks) -> Incident {
 
 fn stale_watch(Asks { client, keys, rate, .. }: Asks) -> Incident {
     Incident {
-        cause: "watch is compacted",
+        cause: Cause::WatchIsCompacted,
         what: format!("{client} keeps watching \"{keys}\" from a revision that was compacted"),
         certainty: Certainty::Likely,
         harm: "it learns of no change, and goes on with old values".into(),
@@ -95,7 +96,7 @@ fn connections((node, signals): (&Node, &Signals)) -> Option<Incident> {
     let (client, open, allowed) = signals.mistakes.connections.as_ref()?;
     let name = &node.name;
     (*allowed >= CONNECTIONS_MIN && *open as f64 >= *allowed as f64 * CONNECTIONS_PART).then(|| Incident {
-        cause: "too many connections",
+        cause: Cause::TooManyConnections,
         node: client.clone(),
         what: format!("{client} has nearly all connections to {name} that one address may have"),
         certainty: Certainty::Certain,
@@ -116,7 +117,7 @@ fn series(name: &str, Series { count, limit, metric, label }: &Series) -> Incide
     let is_cause = *its * 2 > *count && *values > 1;
     evidence.extend(is_cause.then(|| format!("the label {label} of {metric} has {values} values")));
     Incident {
-        cause: "too many series",
+        cause: Cause::TooManySeries,
         node: name.into(),
         what: format!("{name} has no room for more series"),
         certainty: Certainty::Certain,
@@ -137,7 +138,7 @@ mod tests {
     use crate::judge::tests::cluster;
 
     /// Causes and places if each of three nodes tells this.
-    fn with(mistakes: Mistakes) -> Vec<(&'static str, String)> {
+    fn with(mistakes: Mistakes) -> Vec<(Cause, String)> {
         let mut nodes = cluster();
         for node in &mut nodes {
             node.signals.as_mut().expect("it answers").mistakes = mistakes.clone();
@@ -153,7 +154,7 @@ mod tests {
             with(Mistakes { credentials, compacted, large_reads: asks, connections: None })
         };
         assert_eq!(at(0.1), []);
-        let all = ["large reads", "bad credentials", "watch is compacted"];
+        let all = [Cause::LargeReads, Cause::BadCredentials, Cause::WatchIsCompacted];
         assert_eq!(at(2.0), all.map(|cause| (cause, "a".to_owned())));
     }
 
@@ -163,7 +164,7 @@ mod tests {
             with(Mistakes { connections: Some(("a".into(), open, allowed)), ..Mistakes::default() })
         };
         assert_eq!((of(100, 200), of(4, 4)), (vec![], vec![]));
-        assert_eq!(of(190, 200)[0], ("too many connections", "a".into()));
+        assert_eq!(of(190, 200)[0], (Cause::TooManyConnections, "a".into()));
     }
 
     #[test]

@@ -76,7 +76,7 @@ mod tests {
     use crate::signals::{End, Peer};
 
     fn first(nodes: Vec<Node>) -> &'static str {
-        causes(nodes).first().map_or("", |(cause, ..)| cause)
+        causes(nodes).first().map_or("", |(cause, ..)| cause.as_str())
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Detects expiry and exhaustion: certificates, inodes, quota taken by old versions, and object
 //! replicas.
 
+use crate::cause::Cause;
 use crate::judge::{Certainty, Incident, Warning, told};
 use crate::signals::{Node, Signals};
 
@@ -25,7 +26,7 @@ pub(crate) fn inodes(node: &Node) -> Option<Incident> {
 
 pub(crate) fn of_inodes(name: &str, what: String, evidence: String) -> Incident {
     Incident {
-        cause: "inodes used up",
+        cause: Cause::InodesUsedUp,
         node: name.into(),
         what,
         certainty: Certainty::Certain,
@@ -48,7 +49,7 @@ pub(crate) fn certificates(nodes: &[Node]) -> Option<Incident> {
     };
     let ended: Vec<&str> = told(nodes).filter(has_ended).map(|(node, _)| &*node.name).collect();
     (!ended.is_empty()).then(|| Incident {
-        cause: "certificate ended",
+        cause: Cause::CertificateEnded,
         node: if ended.len() == 1 { ended[0].to_owned() } else { String::new() },
         what: format!("The certificate of {} has ended", ended.join(", ")),
         certainty: Certainty::Certain,
@@ -72,7 +73,7 @@ pub(crate) fn objects(nodes: &[Node]) -> Vec<Incident> {
             many => format!("{many} objects"),
         };
         Incident {
-            cause: "objects lost",
+            cause: Cause::ObjectsLost,
             node: node.name.clone(),
             what: format!("{} could not restore its copy of {objects}", node.name),
             certainty: Certainty::Likely,

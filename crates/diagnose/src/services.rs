@@ -3,6 +3,7 @@
 //! **Invariant**: a service that fails because of a dependency is listed in that dependency's
 //! incident, never as its own.
 
+use crate::cause::Cause;
 use crate::judge::{Certainty, Incident, Warning};
 use crate::signals::{Release, Service};
 use std::collections::{BTreeMap, BTreeSet};
@@ -121,7 +122,7 @@ pub(crate) fn incidents(all: &[Service]) -> Vec<Incident> {
     found.into_iter().map(|(_, incident)| incident).collect()
 }
 
-fn incident(cause: &'static str, service: &str, what: String, harm: String) -> Incident {
+fn incident(cause: Cause, service: &str, what: String, harm: String) -> Incident {
     Incident {
         cause,
         node: service.into(),
@@ -141,7 +142,7 @@ fn gone_one(name: &str, by: &[&str]) -> Incident {
         certainty: Certainty::Likely,
         evidence: vec![format!("{} need{} it", list(by), if by.len() == 1 { "s" } else { "" })],
         remedy: format!("start {name} again, with its agent `synod service register {name}`"),
-        ..incident("service down", name, what, harm_with(by))
+        ..incident(Cause::ServiceDown, name, what, harm_with(by))
     }
 }
 
@@ -152,7 +153,7 @@ fn down(service: &Service, victims: &[&str]) -> Incident {
     if !service.why.is_empty() {
         evidence.push(format!("one says: {}", service.why));
     }
-    Incident { evidence, ..incident("service down", name, what, harm_with(victims)) }
+    Incident { evidence, ..incident(Cause::ServiceDown, name, what, harm_with(victims)) }
 }
 
 const STEADY_IT: &str =
@@ -169,7 +170,7 @@ fn flaps(service: &Service) -> Incident {
     Incident {
         evidence: service.flapping.iter().take(NAMED_MAX).map(words).chain(says).collect(),
         remedy: STEADY_IT.into(),
-        ..incident("check flaps", name, what, "requests for it are refused now and then".into())
+        ..incident(Cause::CheckFlaps, name, what, "requests for it are refused now and then".into())
     }
 }
 
@@ -198,7 +199,7 @@ fn bad_release(service: &Service) -> Option<Incident> {
         certainty: if failing > 1 { Certainty::Likely } else { Certainty::Possible },
         evidence,
         remedy: format!("run {} there again, or see `synod service list {name}`", versions(&good)),
-        ..incident("bad version", name, what, harm)
+        ..incident(Cause::BadVersion, name, what, harm)
     })
 }
 
@@ -242,7 +243,7 @@ mod tests {
         Service { name: name.into(), instances, healthy, needs, ..Service::default() }
     }
 
-    fn causes(all: &[Service]) -> Vec<(&'static str, String)> {
+    fn causes(all: &[Service]) -> Vec<(Cause, String)> {
         incidents(all).into_iter().map(|i| (i.cause, i.node)).collect()
     }
 
@@ -254,11 +255,11 @@ mod tests {
             service("web", 2, 0, &["api"]),
             service("wiki", 1, 1, &["db"]),
         ];
-        assert_eq!(causes(&all), [("service down", "db".into())]);
+        assert_eq!(causes(&all), [(Cause::ServiceDown, "db".into())]);
         assert!(incidents(&all)[0].harm.ends_with("api and web, which need it, fail too"));
         // Without any instance it is not listed at all.
         let without = [all[0].clone(), all[2].clone()];
-        assert_eq!(causes(&without), [("service down", "db".into())]);
+        assert_eq!(causes(&without), [(Cause::ServiceDown, "db".into())]);
         assert_eq!(warnings(&without), []);
         // Two that need each other: nobody can tell which was first.
         let ring = [service("a", 1, 0, &["b"]), service("b", 1, 0, &["a"])];
@@ -294,7 +295,7 @@ mod tests {
                 flapping_healthy: healthy,
                 ..service("web", 1 + steady, healthy + steady, &[])
             };
-            assert_eq!(causes(&[with(0)]), [("check flaps", "web".into())]);
+            assert_eq!(causes(&[with(0)]), [(Cause::CheckFlaps, "web".into())]);
             assert_eq!(causes(&[with(1)]), []);
             let told = warnings(&[with(1)]);
             assert!(told.len() == 1 && told[0].what.starts_with("The check of w1"), "{told:?}");

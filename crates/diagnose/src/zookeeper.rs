@@ -1,5 +1,6 @@
 //! Detects problems of ZooKeeper clients.
 
+use crate::cause::Cause;
 use crate::judge::{Certainty, Incident, Warning, told};
 use crate::signals::Node;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +27,7 @@ fn about_sessions(client: &str) -> String {
 pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     let refusing = told(nodes).filter(|(_, signals)| !signals.zookeeper.no_session.is_empty());
     let refused = refusing.map(|(node, signals)| Incident {
-        cause: "zookeeper refuses",
+        cause: Cause::ZookeeperRefuses,
         node: node.name.clone(),
         what: format!("ZooKeeper's clients get no session at {}", node.name),
         certainty: Certainty::Certain,
@@ -38,7 +39,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     });
     let losing = expired(nodes).into_iter().filter(|(_, count)| *count >= EXPIRED);
     let lost = losing.map(|(client, count)| Incident {
-        cause: "zookeeper sessions lost",
+        cause: Cause::ZookeeperSessionsLost,
         node: client.into(),
         what: format!("{client} loses its ZooKeeper sessions again and again"),
         certainty: Certainty::Certain,
@@ -94,7 +95,7 @@ mod tests {
         let (one, both) = ([at("n1")], [at("n1"), at("n2")]);
         assert_eq!((incidents(&one).len(), warnings(&one).len()), (0, 2));
         let found: Vec<_> = incidents(&both).into_iter().map(|i| (i.cause, i.node)).collect();
-        assert_eq!(found, [("zookeeper sessions lost", "10.0.0.7".into())]);
+        assert_eq!(found, [(Cause::ZookeeperSessionsLost, "10.0.0.7".into())]);
         assert_eq!(warnings(&both).len(), 1);
     }
 }
