@@ -4,6 +4,7 @@
 //! data (keys, values, service names, addresses) is excluded.
 
 use super::Connect;
+use super::diagnosis::{DiagnosisView, IncidentView, NodeView};
 use super::explain::ask;
 use super::page::get;
 use crate::Outcome;
@@ -15,6 +16,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_agent::note;
+use synod_diagnose::{Cause, ReportedCause};
 use tokio::task::JoinSet;
 
 /// Number of past diagnoses to include, one per minute.
@@ -56,18 +58,18 @@ const SAFE: [&str; 30] = [
     "election_ms",
 ];
 /// Causes whose `node` field names a service, a client or a key.
-const OF_USERS: [&str; 11] = [
-    "service down",
-    "instance fails requests",
-    "large reads",
-    "bad credentials",
-    "watch is compacted",
-    "too many connections",
-    "bad version",
-    "check flaps",
-    "leases renewed late",
-    "writes collide",
-    "zookeeper sessions lost",
+const OF_USERS: [Cause; 11] = [
+    Cause::ServiceDown,
+    Cause::InstanceFailsRequests,
+    Cause::LargeReads,
+    Cause::BadCredentials,
+    Cause::WatchIsCompacted,
+    Cause::TooManyConnections,
+    Cause::BadVersion,
+    Cause::CheckFlaps,
+    Cause::LeasesRenewedLate,
+    Cause::WritesCollide,
+    Cause::ZookeeperSessionsLost,
 ];
 /// Metric labels whose values Synod defines.
 const SAFE_LABELS: [&str; 12] = [
@@ -116,15 +118,13 @@ fn safe_samples(page: &str) -> Vec<&str> {
 pub(super) async fn write(connect: &Connect, file: &Path) -> Outcome {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
     let found = ask(connect, "/synod/diagnosis").await?;
-    let nodes = found["nodes"].as_array().cloned().unwrap_or_default();
+    let view = DiagnosisView::parse(&found)?;
     let mut metrics = serde_json::Map::new();
     let mut silent = BTreeSet::new();
-    for node in &nodes {
-        let (name, url) =
-            (node["name"].as_str().unwrap_or("?"), node["url"].as_str().unwrap_or(""));
+    for NodeView { name, url, .. } in &view.nodes {
         match tokio::time::timeout(NODE_WITHIN, get(url, "/metrics")).await {
-            Ok(Ok((200, page))) => drop(metrics.insert(name.into(), json!(safe_samples(&page)))),
-            _ => drop(silent.insert(name.to_owned())),
+            Ok(Ok((200, page))) => drop(metrics.insert(name.clone(), json!(safe_samples(&page)))),
+            _ => drop(silent.insert(name.clone())),
         }
     }
     // Run concurrently, because each request may wait for a hung node.
@@ -137,14 +137,16 @@ pub(super) async fn write(connect: &Connect, file: &Path) -> Outcome {
     let mut past: Vec<Value> = Vec::new();
     while let Some(then) = moments.join_next().await {
         // There may be no record of that time.
-        if let Ok(Ok(then)) = then {
-            past.push(json!({"at_ms": then["at_ms"], "incidents": causes(&then), "nodes": safe(&then["nodes"])}));
+        if let Ok(Ok(then)) = then
+            && let Ok(view) = DiagnosisView::parse(&then)
+        {
+            past.push(json!({"at_ms": view.at_ms, "incidents": causes(&view), "nodes": safe(&then["nodes"])}));
         }
     }
     past.sort_by_key(|then| then["at_ms"].as_u64());
     let moments = past.len();
     let bundle = json!({
-        "made_ms": now, "by": env!("CARGO_PKG_VERSION"), "incidents": causes(&found),
+        "made_ms": now, "by": env!("CARGO_PKG_VERSION"), "incidents": causes(&view),
         "nodes": safe(&found["nodes"]), "past": past, "metrics": metrics, "silent": silent,
     });
     let opened = File::options().write(true).create_new(true).mode(0o600).open(file);
@@ -154,7 +156,7 @@ pub(super) async fn write(connect: &Connect, file: &Path) -> Outcome {
         "wrote {}: the signals of {} nodes now and at {moments} moments of the last hour, and their metrics; no \
          keys, values, addresses or names of services",
         file.display(),
-        nodes.len()
+        view.nodes.len()
     ));
     for name in silent {
         note(&format!("{name} did not answer: what the others know of it is in the file"));
@@ -163,14 +165,13 @@ pub(super) async fn write(connect: &Connect, file: &Path) -> Outcome {
 }
 
 /// Lists the incidents without any text that may name a service.
-fn causes(found: &Value) -> Value {
-    let all = found["incidents"].as_array().into_iter().flatten();
-    let one = |incident: &Value| {
-        let is_of_users = OF_USERS.iter().any(|cause| incident["cause"] == *cause);
-        let node = if is_of_users { &Value::Null } else { &incident["node"] };
-        json!({"cause": incident["cause"], "node": node, "certainty": incident["certainty"]})
+fn causes(found: &DiagnosisView) -> Value {
+    let one = |incident: &IncidentView| {
+        let is_of_users = matches!(&incident.cause, Some(ReportedCause::Known(cause)) if OF_USERS.contains(cause));
+        let node = (!is_of_users).then_some(&incident.node);
+        json!({"cause": incident.cause, "node": node, "certainty": incident.certainty})
     };
-    all.map(one).collect()
+    found.incidents.iter().map(one).collect()
 }
 
 #[cfg(test)]
@@ -188,6 +189,7 @@ mod tests {
                     d{le=\"1\",x=\"a\",le=\"b\"} 4\n";
         assert_eq!(safe_samples(page), ["a 1", "b{le=\"1\",grpc_code=\"OK\"} 2"]);
         let found = json!({"incidents": [{"cause": "service down", "node": "secret", "certainty": "certain"}]});
+        let found = DiagnosisView::parse(&found).expect("a diagnosis");
         assert!(!causes(&found).to_string().contains("secret"));
     }
 }

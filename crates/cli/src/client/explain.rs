@@ -1,5 +1,6 @@
 //! `synod explain` and `synod doctor`: print incidents with their causes and remedies.
 
+use super::diagnosis::{ChangeView, DiagnosisView};
 use super::page::{first, page, refusal};
 use super::{Connect, Format};
 use crate::Outcome;
@@ -9,7 +10,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_agent::printable;
-use synod_diagnose::{Record, judge};
+use synod_diagnose::{Record, ReportedCause, judge};
 use synod_server::kept_timeline;
 use tokio::task::JoinSet;
 
@@ -125,7 +126,7 @@ async fn judged(connect: &Connect, path: &str) -> Result<Value, (i32, String)> {
 /// Returns the diagnosis that covers the most nodes. A partitioned node sees its peers as down, so
 /// "no quorum" is cross-checked against all endpoints.
 async fn who_sees_most(connect: &Connect, path: &str, first: Value) -> Value {
-    if first["incidents"][0]["cause"] != "no quorum" {
+    if !DiagnosisView::parse(&first).is_ok_and(|found| found.lacks_quorum()) {
         return first;
     }
     let mut asked = JoinSet::new();
@@ -133,10 +134,7 @@ async fn who_sees_most(connect: &Connect, path: &str, first: Value) -> Value {
         let path = path.to_owned();
         asked.spawn(async move { page(&endpoint, &path).await });
     }
-    let seen = |found: &Value| {
-        let nodes = found["nodes"].as_array().into_iter().flatten();
-        nodes.filter(|node| node["signals"].is_object()).count()
-    };
+    let seen = |found: &Value| DiagnosisView::parse(found).map_or(0, |view| view.reporting_nodes());
     let mut best = first;
     while let Some(answer) = asked.join_next().await {
         let found = answer.ok().flatten().and_then(|text| serde_json::from_str(&text).ok());
@@ -174,8 +172,8 @@ impl ExplainArgs {
         };
         match self.connect.output {
             Format::Json => println!("{found}"),
-            Format::Text if self.changes => print!("{}", changes(&found)),
-            Format::Text => print!("{}", words(&found, ALIKE_SHOWN)),
+            Format::Text if self.changes => print!("{}", changes(found)?),
+            Format::Text => print!("{}", words(&DiagnosisView::parse(&found)?, ALIKE_SHOWN)),
         }
         Ok(())
     }
@@ -194,12 +192,12 @@ impl DoctorArgs {
                 std::process::exit(code);
             }
         };
+        let view = DiagnosisView::parse(&found)?;
         match self.connect.output {
             Format::Json => println!("{found}"),
-            Format::Text => print!("{}", words(&found, usize::MAX)),
+            Format::Text => print!("{}", words(&view, usize::MAX)),
         }
-        let some = |name: &str| found[name].as_array().is_some_and(|all| !all.is_empty());
-        if some("incidents") || some("warnings") {
+        if !view.incidents.is_empty() || !view.warnings.is_empty() {
             std::process::exit(FINDINGS);
         }
         Ok(())
@@ -260,24 +258,24 @@ fn recorded(dir: &Path, until_ms: u64) -> Outcome<Value> {
 }
 
 /// Formats a change as one line.
-fn change(one: &Value) -> Option<String> {
-    Some(format!("{} UTC  {}", date(one["at_ms"].as_u64()?), printable(one["what"].as_str()?)))
+fn change(one: &ChangeView) -> Option<String> {
+    Some(format!("{} UTC  {}", date(one.at_ms?), printable(one.what.as_deref()?)))
 }
 
 /// Formats the timeline with the newest change last, so it stays visible in a terminal.
-fn changes(all: &Value) -> String {
-    let lines = all.as_array().into_iter().flatten().rev().filter_map(change);
-    let lines: String = lines.map(|line| line + "\n").collect();
-    if lines.is_empty() { "no change was seen\n".into() } else { lines }
+fn changes(all: Value) -> Outcome<String> {
+    let all: Vec<ChangeView> =
+        serde_json::from_value(all).map_err(|e| format!("cannot read the changes: {e}"))?;
+    let lines: String = all.iter().rev().filter_map(change).map(|line| line + "\n").collect();
+    Ok(if lines.is_empty() { "no change was seen\n".into() } else { lines })
 }
 
 /// Formats a diagnosis as text. Names and reasons are untrusted, so they are escaped.
-fn words(found: &Value, alike_shown: usize) -> String {
-    let text = |value: &Value| printable(value.as_str().unwrap_or_default());
+fn words(found: &DiagnosisView, alike_shown: usize) -> String {
     let mut out = String::new();
-    if let Some(at) = found["at_ms"].as_u64() {
+    if let Some(at) = found.at_ms {
         out += &format!("At {} UTC", date(at));
-        match (found["by"].as_str(), found["end"].as_str()) {
+        match (&found.by, &found.end) {
             (Some(by), Some(end)) => {
                 out += &format!(
                     ", the last that {} noted. Why it ended: {}",
@@ -290,44 +288,43 @@ fn words(found: &Value, alike_shown: usize) -> String {
         }
         out += "\n\n";
     }
-    out += &format!("{}\n", text(&found["summary"]));
+    out += &format!("{}\n", printable(&found.summary));
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     let mut is_shown = |kind: String| {
         *counts.entry(kind).and_modify(|count| *count += 1).or_insert(1) <= alike_shown
     };
-    let incidents = found["incidents"].as_array().into_iter().flatten();
-    for incident in incidents.filter(|one| is_shown(format!("incidents ({})", text(&one["cause"]))))
-    {
-        let since = match incident["since_ms"].as_u64() {
+    for incident in &found.incidents {
+        let cause = incident.cause.as_ref().map_or("", ReportedCause::as_str);
+        if !is_shown(format!("incidents ({})", printable(cause))) {
+            continue;
+        }
+        let since = match incident.since_ms {
             Some(since) => format!(", since {} UTC", date(since)),
             None => String::new(),
         };
-        let (what, certainty) = (text(&incident["what"]), text(&incident["certainty"]));
+        let (what, certainty) = (printable(&incident.what), printable(&incident.certainty));
         out += &format!("\n{what} ({certainty}{since})\n");
-        out += &format!("  harm  {}\n", text(&incident["harm"]));
-        for (i, why) in incident["evidence"].as_array().into_iter().flatten().enumerate() {
-            out += &format!("  {:4}  {}\n", if i == 0 { "why" } else { "" }, text(why));
+        out += &format!("  harm  {}\n", printable(&incident.harm));
+        for (i, why) in incident.evidence.iter().enumerate() {
+            out += &format!("  {:4}  {}\n", if i == 0 { "why" } else { "" }, printable(why));
         }
-        if let Some(change) = change(&incident["change"]) {
+        if let Some(change) = incident.change.as_ref().and_then(change) {
             out += &format!("  after {change}\n");
         }
-        out += &format!("  do    {}\n", text(&incident["remedy"]));
+        out += &format!("  do    {}\n", printable(&incident.remedy));
     }
-    let warnings = found["warnings"].as_array().into_iter().flatten();
-    for warning in warnings.filter(|_| is_shown("warnings".into())) {
-        let (what, remedy) = (text(&warning["what"]), text(&warning["remedy"]));
+    for warning in found.warnings.iter().filter(|_| is_shown("warnings".into())) {
+        let (what, remedy) = (printable(&warning.what), printable(&warning.remedy));
         out += &format!("\n{what} (warning)\n  do    {remedy}\n");
     }
     for (kind, count) in counts.into_iter().filter(|(_, count)| *count > alike_shown) {
         out += &format!("\nThese are {alike_shown} of {count} {kind}. `--output json` has all.\n");
     }
-    let events = found["events"].as_array().into_iter().flatten();
-    for (i, event) in events.enumerate() {
+    for (i, (at, event)) in found.events.iter().enumerate() {
         if i == 0 {
             out += "\nBefore that:\n";
         }
-        let at = event[0].as_u64().unwrap_or_default();
-        out += &format!("  {}  {}\n", date(at), text(&event[1]));
+        out += &format!("  {}  {}\n", date(*at), printable(event));
     }
     out
 }
@@ -336,11 +333,15 @@ fn words(found: &Value, alike_shown: usize) -> String {
 mod tests {
     use super::*;
 
+    fn view(json: Value) -> DiagnosisView {
+        DiagnosisView::parse(&json).expect("a diagnosis")
+    }
+
     #[test]
     fn a_crowd_of_incidents_hides_no_other() {
         let mut all = vec![serde_json::json!({"cause": "service down", "what": "a service"}); 300];
         all.push(serde_json::json!({"cause": "no workers", "what": "jobs wait"}));
-        let found = serde_json::json!({"incidents": all});
+        let found = view(serde_json::json!({"incidents": all}));
         let told = words(&found, ALIKE_SHOWN);
         assert_eq!((told.matches("a service").count(), told.matches("jobs wait").count()), (5, 1));
         assert!(told.ends_with("5 of 300 incidents (service down). `--output json` has all.\n"));
@@ -349,8 +350,8 @@ mod tests {
 
     #[test]
     fn a_name_cannot_write_on_the_terminal() {
-        let found = serde_json::json!({"summary": "n\u{1b}[31m1 is down", "incidents": [
-            {"what": "a", "certainty": "likely", "harm": "b", "evidence": ["c", "d"], "remedy": "e"}]});
+        let found = view(serde_json::json!({"summary": "n\u{1b}[31m1 is down", "incidents": [
+            {"what": "a", "certainty": "likely", "harm": "b", "evidence": ["c", "d"], "remedy": "e"}]}));
         assert_eq!(
             words(&found, ALIKE_SHOWN),
             "n\\u{1b}[31m1 is down\n\na (likely)\n  harm  b\n  why   c\n        d\n  do    e\n"
@@ -382,9 +383,9 @@ mod tests {
         note(Record { at_ms: 1_000, by: "n1".into(), events, ..Record::default() });
         let end = "its disk failed a sync".to_owned();
         note(Record { at_ms: 2_000, by: "n1".into(), end, ..Record::default() });
-        let all = words(&recorded(dir.path(), u64::MAX).expect("a record"), ALIKE_SHOWN);
+        let all = words(&view(recorded(dir.path(), u64::MAX).expect("a record")), ALIKE_SHOWN);
         assert!(all.contains("failed a sync") && all.contains("became leader"), "{all}");
-        let before = words(&recorded(dir.path(), 1_500).expect("a record"), ALIKE_SHOWN);
+        let before = words(&view(recorded(dir.path(), 1_500).expect("a record")), ALIKE_SHOWN);
         assert!(before.contains("as n1 noted") && !before.contains("sync"), "{before}");
     }
 }

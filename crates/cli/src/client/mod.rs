@@ -6,6 +6,7 @@ mod alarms;
 mod alerts;
 mod bundle;
 mod cells;
+mod diagnosis;
 mod elect;
 mod endpoint;
 mod etcd_locks;

@@ -1,5 +1,6 @@
 //! `synod status`: prints the status of each member.
 
+use super::diagnosis::DiagnosisView;
 use super::page::page;
 use super::{Connect, Format, endpoint, explain};
 use crate::Outcome;
@@ -46,6 +47,7 @@ impl StatusArgs {
             Format::Text => explain::ask(&self.connect, "/synod/diagnosis").await.ok(),
             Format::Json => None,
         };
+        let found = found.and_then(|json| DiagnosisView::parse(&json).ok());
         let mut lines = Vec::new();
         for look in looks {
             lines.push(look.await.map_err(|e| format!("asking a member failed: {e}"))?);
@@ -68,7 +70,7 @@ impl StatusArgs {
 }
 
 /// Returns the diagnosis's summary and warnings, or else a count of responding nodes.
-fn verdict(found: Option<&Value>, lines: &[Line]) -> Vec<String> {
+fn verdict(found: Option<&DiagnosisView>, lines: &[Line]) -> Vec<String> {
     let Some(found) = found else {
         let up: Vec<&pb::StatusResponse> = lines.iter().filter_map(|l| l.status.as_ref()).collect();
         let leads = |line: &&Line| up.iter().any(|s| s.leader == line.member.id);
@@ -76,10 +78,8 @@ fn verdict(found: Option<&Value>, lines: &[Line]) -> Vec<String> {
         let leader = leader.map_or("no node leads".into(), |l| format!("{} leads", l.member.name));
         return vec![format!("{} of {} nodes answer, {leader}.", up.len(), lines.len())];
     };
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let warnings = found["warnings"].as_array().into_iter().flatten();
-    let warnings = warnings.map(|warning| format!("Warning: {}.", text(&warning["what"])));
-    [text(&found["summary"])].into_iter().chain(warnings).collect()
+    let warnings = found.warnings.iter().map(|warning| format!("Warning: {}.", warning.what));
+    [found.summary.clone()].into_iter().chain(warnings).collect()
 }
 
 async fn look(member: pb::Member) -> Line {
@@ -218,6 +218,7 @@ mod tests {
             "summary": "The keyspace has reached its quota (3 of 3 nodes answer, n1 leads).",
             "warnings": [{"what": "n2 ended 3 min ago, killed", "remedy": "look"}],
         });
+        let found = DiagnosisView::parse(&found).expect("a diagnosis");
         let said = verdict(Some(&found), &lines);
         assert!(said[0].contains("quota") && said[1] == "Warning: n2 ended 3 min ago, killed.");
     }

@@ -2,6 +2,7 @@
 //! quorum, and shows missing data as unknown.
 
 use super::alerts::urgency;
+use super::diagnosis::{DiagnosisView, RequestPattern};
 use super::explain::ask;
 use super::query::{ask_noted, spark, word};
 use super::{Connect, table};
@@ -168,7 +169,7 @@ struct Seen {
     puts: Vec<f64>,
     reads: Vec<f64>,
     /// The busiest clients, as pairs of node name and request statistics.
-    asks: Vec<(String, Value)>,
+    asks: Vec<(String, RequestPattern)>,
     alerts: Vec<Alert>,
     warnings: BTreeSet<String>,
 }
@@ -191,9 +192,9 @@ impl Seen {
             ask_noted(connect, "/api/v1/alerts", &[]),
             async { Ok(ask(connect, "/synod/diagnosis").await.unwrap_or_default()) },
         )?;
-        for node in told["nodes"].as_array().into_iter().flatten() {
-            let asks = node["signals"]["asks"].as_array().into_iter().flatten().take(ASKS);
-            seen.asks.extend(asks.map(|asks| (word(&node["name"]).to_owned(), asks.clone())));
+        for node in DiagnosisView::parse(&told).unwrap_or_default().nodes {
+            let asks = node.signals.unwrap_or_default().asks.into_iter().take(ASKS);
+            seen.asks.extend(asks.map(|asks| (node.name.clone(), asks)));
         }
         for (labels, value) in seen.note(now) {
             seen.take(&labels, value);
@@ -263,7 +264,7 @@ impl Seen {
             "puts_per_second": self.puts.last(),
             "reads_per_second": self.reads.last(),
             "asks": self.asks.iter().map(|(node, asks)| {
-                let mut asks = asks.clone();
+                let mut asks = json!(asks);
                 asks["node"] = node.as_str().into();
                 asks
             }).collect::<Vec<_>>(),
@@ -388,8 +389,8 @@ fn frame(seen: &Seen, width: usize) -> String {
         lines.push(format!("{name:<6} {} {last}/s", spark(shown, 0.0, most)));
     }
     for (node, asks) in &seen.asks {
-        let (client, rate) = (word(&asks["client"]), asks["rate"].as_f64().unwrap_or_default());
-        let (call, keys) = (word(&asks["call"]), word(&asks["keys"]));
+        let RequestPattern { client, call, keys, rate, .. } = asks;
+        let rate = rate.unwrap_or_default();
         lines.push(format!("{node:<10} {client}: {rate:.0}/s {call} {keys}").trim_end().to_owned());
     }
     lines.push(String::new());
@@ -480,7 +481,7 @@ mod tests {
         seen.warnings.insert("node n2 did not answer".into());
         let asks =
             json!({"client": "10.0.0.7", "call": "KV/Range", "keys": "/jobs/", "rate": 41.7});
-        seen.asks = vec![("n1".into(), asks)];
+        seen.asks = vec![("n1".into(), serde_json::from_value(asks).expect("a request pattern"))];
         let text = frame(&seen, 120);
         assert!(text.contains("cluster c1: 1 of 2 nodes up, leader n1"), "{text}");
         let line = |name: &str| text.lines().find(|l| l.starts_with(name)).expect("a line");
