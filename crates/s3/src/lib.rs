@@ -98,6 +98,7 @@ pub use registry::BUCKET as IMAGES;
 pub use scrub::Scrub;
 pub use sign::presign;
 pub use start::{Objects, Settings, start};
+pub use synod_blob::Redundancy;
 pub use users::pair_of_user;
 pub use work::{NodeStatus, Status};
 

@@ -3,6 +3,7 @@
 use crate::Outcome;
 use crate::settings::{Settings, addresses, members, urls};
 use std::collections::BTreeSet;
+use synod_host::ClusterState;
 
 /// Rejects a first start whose settings must be a mistake.
 pub(crate) fn check(settings: &Settings) -> Outcome {
@@ -17,7 +18,7 @@ pub(crate) fn check(settings: &Settings) -> Outcome {
                 .into(),
         );
     }
-    let joins = settings.initial_cluster_state == "existing";
+    let joins = *settings.initial_cluster_state.value() == ClusterState::Existing;
     if joins && members(&settings.initial_cluster)?.len() == 1 {
         return Err(
             "initial-cluster-state is existing, but initial-cluster names no other: `synod member \
@@ -77,7 +78,7 @@ mod tests {
             let mut settings = Settings {
                 initial_advertise_peer_urls: advertised.into(),
                 data_dir: dir.path().into(),
-                initial_cluster_state: state.into(),
+                initial_cluster_state: state.parse().expect("a cluster state"),
                 initial_cluster: cluster.into(),
                 ..Settings::default()
             };

@@ -7,7 +7,7 @@ use crate::Outcome;
 use crate::etcd_file::EtcdFile;
 use crate::etcd_flags::FLAGS;
 use crate::etcd_flags::Fate::{self, Acted, NoEffect, Refused};
-use crate::settings::{PartialSettings, Settings};
+use crate::settings::{LogFormat, Parsed, PartialSettings, Settings};
 use crate::{node, variables};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -169,8 +169,10 @@ fn settings(given: &BTreeMap<&'static str, String>) -> Outcome<(Settings, Notes)
     partial.data_dir.get_or_insert_with(|| format!("{name}.etcd").into());
     partial.listen_http_urls.get_or_insert_default();
     partial.quota_bytes.get_or_insert(QUOTA_BYTES);
-    partial.log_format.get_or_insert_with(|| "etcd".into());
-    partial.protocol = std::env::var("SYNOD_PROTOCOL").ok();
+    partial.log_format.get_or_insert_with(|| Parsed::new("etcd", LogFormat::Etcd));
+    if let Ok(protocol) = std::env::var("SYNOD_PROTOCOL") {
+        partial.protocol = Some(protocol.parse()?);
+    }
     partial.cors.get_or_insert_with(|| "*".into());
     partial.client_cert_users.get_or_insert(false);
     partial.open_metrics.get_or_insert(true);
@@ -244,7 +246,7 @@ fn act(
         || value.parse::<u64>().map_err(|_| format!("--{name}: {value:?} is not a number"));
     match name {
         "name" => p.name = text(),
-        "cors" => p.cors = text(),
+        "cors" => p.cors = Some(value.into()),
         "data-dir" => p.data_dir = Some(value.into()),
         "heartbeat-interval" => p.heartbeat_ms = Some(number()?),
         "election-timeout" => {
@@ -272,11 +274,11 @@ fn act(
             p.segment_bytes = Some((4 * most).next_power_of_two().max(16 << 20));
         }
         "initial-advertise-peer-urls" => p.initial_advertise_peer_urls = text(),
-        "auth-token" => p.auth_token = text(),
+        "auth-token" => p.auth_token = Some(value.parse()?),
         "auth-token-ttl" => p.auth_token_ttl_s = Some(number()?),
         "bcrypt-cost" => p.bcrypt_cost = Some(u32::try_from(number()?).unwrap_or(u32::MAX)),
         "initial-cluster" => p.initial_cluster = text(),
-        "initial-cluster-state" => p.initial_cluster_state = text(),
+        "initial-cluster-state" => p.initial_cluster_state = Some(value.parse()?),
         "initial-cluster-token" => p.initial_cluster_token = text(),
         "advertise-client-urls" => p.advertise_client_urls = text(),
         "listen-metrics-urls" => p.listen_metrics_urls = text(),
@@ -288,7 +290,7 @@ fn act(
                 "json" | "" => "etcd",
                 _ => return Err(format!("--{name} is {value:?}; say json or console")),
             };
-            p.log_format = Some(format.into());
+            p.log_format = Some(format.parse()?);
         }
         "corrupt-check-time" => {
             p.corrupt_check_s = Some(duration_ms(name, value)?.div_ceil(1_000));

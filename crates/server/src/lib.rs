@@ -32,6 +32,7 @@ pub mod sealing;
 mod secrets;
 mod secure;
 mod series_load;
+mod setting_value;
 pub mod settings;
 pub mod toml_file;
 mod variables;

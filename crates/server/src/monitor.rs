@@ -145,9 +145,9 @@ pub fn asker(settings: &Settings) -> Outcome<Ask> {
 /// Returns the rule files and alert receivers.
 fn rules(settings: &Settings) -> Outcome<RuleSettings> {
     let mut rules = RuleSettings {
-        files: urls(&settings.monitor_rules),
-        alertmanagers: urls(&settings.monitor_alertmanagers),
-        webhooks: urls(&settings.monitor_webhooks),
+        files: settings.monitor_rules.value().clone(),
+        alertmanagers: settings.monitor_alertmanagers.value().clone(),
+        webhooks: settings.monitor_webhooks.value().clone(),
         ..RuleSettings::default()
     };
     let named =
@@ -160,7 +160,7 @@ fn rules(settings: &Settings) -> Outcome<RuleSettings> {
             return Err(format!("{name}: number {number} does not begin with http:// or https://"));
         }
     }
-    for pair in urls(&settings.monitor_external_labels) {
+    for pair in settings.monitor_external_labels.value() {
         let (name, value) = pair
             .split_once('=')
             .filter(|(n, _)| !n.is_empty())

@@ -3,7 +3,7 @@
 use crate::actions::Actions;
 use crate::guard::guard;
 use crate::job_load::{self, JobLoad};
-use crate::settings::{ServerArgs, Settings, urls};
+use crate::settings::{LogFormat, ServerArgs, Settings};
 use crate::{
     Outcome, addresses, cells, changes, jobs, monitor, notify, objects, secure, variables,
     zookeeper,
@@ -63,11 +63,10 @@ pub fn start_logging(settings: &Settings) -> Outcome {
     let filter = log_filter(&settings.log_level)?;
     let builder =
         tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| crate::log_tail::Stderr);
-    match settings.log_format.as_str() {
-        "json" => builder.json().init(),
-        "etcd" => builder.event_format(crate::zap::Zap).init(),
-        "text" => builder.with_ansi(false).init(),
-        other => return Err(format!("log-format is {other:?}; say text, json or etcd")),
+    match settings.log_format.value() {
+        LogFormat::Json => builder.json().init(),
+        LogFormat::Etcd => builder.event_format(crate::zap::Zap).init(),
+        LogFormat::Text => builder.with_ansi(false).init(),
     }
     Ok(())
 }
@@ -235,7 +234,7 @@ async fn open(
     }
     tokio::spawn(tell_members(door.keyspace().clone(), settings.data_dir.join(MEMBER_TOKEN)));
     let guard = guard(&door, settings.open_metrics);
-    let mut front = Front::new(guard, urls(&settings.cors), door.connections().clone());
+    let mut front = Front::new(guard, settings.cors.value().clone(), door.connections().clone());
     let ask = monitor::asker(settings)?;
     if let Some(monitor) = monitor {
         monitor::route(&mut front, monitor, (&settings.name, handle, &ask));
@@ -302,7 +301,7 @@ async fn open(
     };
     let limits =
         Limits { connections, connections_of_one, streams: settings.max_concurrent_streams };
-    let of_pages = (urls(&settings.cors), settings.open_metrics);
+    let of_pages = (settings.cors.value().clone(), settings.open_metrics);
     let own = (handle.clone(), door.clone(), listening.to_vec());
     tokio::spawn(cells::listen(own.0, own.1, own.2, of_pages, limits));
     let serving = listen(front, settings, listening, limits).await?;

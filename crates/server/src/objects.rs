@@ -173,10 +173,6 @@ pub async fn start(
     if listen.is_empty() {
         return Ok(None);
     }
-    let large = match settings.s3_parts.as_str() {
-        "" => None,
-        parts => Some(parts.parse().map_err(|e| format!("s3-parts: {e}"))?),
-    };
     let threads = std::thread::available_parallelism().map_or(2, usize::from).div_ceil(2).max(2);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
@@ -195,7 +191,7 @@ pub async fn start(
         url: Some(settings.advertise_s3_url.clone()).filter(|url| !url.is_empty()),
         tls: among_nodes(settings)?,
         domain: settings.s3_domain.trim_matches('.').to_owned(),
-        large,
+        large: *settings.s3_parts.value(),
         jobs: synod_coord::JOBS.into(),
         counts: Counts::beside(door.connections()),
     };

@@ -1,7 +1,7 @@
 //! `synod proxy`: a load balancer in front of the registered services.
 
 use crate::registrar::Registered;
-use crate::settings::Settings as NodeSettings;
+use crate::settings::{LogFormat, Parsed, Settings as NodeSettings};
 use crate::{Outcome, balancer_load, node, notify};
 use clap::Args;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -95,7 +95,7 @@ pub struct ProxyArgs {
     log_level: String,
     /// text or json
     #[arg(long, env = "SYNOD_LOG_FORMAT", default_value = "text", value_name = "FORMAT")]
-    log_format: String,
+    log_format: Parsed<LogFormat>,
     /// End when the process that started this one does
     #[arg(long, hide = true)]
     with_parent: bool,

@@ -43,7 +43,7 @@ fn passwords_and_tokens_are_not_printed() {
     shows_nothing(&Access::default().with_tokens(|| Some(SECRET.to_owned())));
     shows_nothing(&synod_s3::Pair { key: "k".into(), value: SECRET.into(), revision: 1 });
     let webhooks = format!("http://ann:{SECRET}@h/");
-    shows_nothing(&Settings { monitor_webhooks: webhooks, ..Settings::default() });
+    shows_nothing(&Settings { monitor_webhooks: webhooks.as_str().into(), ..Settings::default() });
 
     let dir = tempfile::tempdir().expect("a folder");
     let file = dir.path().join("secret");

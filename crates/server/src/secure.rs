@@ -288,7 +288,7 @@ mod tests {
         assert_eq!(s.cert_file, Path::new("default.synod/tls/node.pem"));
         assert_eq!(s.advertise_client_urls, "https://n1.test:2379");
         assert_eq!(s.initial_cluster, "default=https://127.0.0.1:2380");
-        assert_eq!(s.peer_cert_allowed_cn, MEMBER);
+        assert_eq!(s.peer_cert_allowed_cn.text(), MEMBER);
         let hosts = hosts(&s);
         let named = |host: &str| hosts.iter().any(|named| named == host);
         assert!(named("n1.test") && named("::1") && named("*.s3.test"), "{hosts:?}");

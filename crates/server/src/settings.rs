@@ -2,9 +2,9 @@
 //! `--data-dir`, `SYNOD_DATA_DIR` and `data-dir`. Flags override variables, which override the
 //! file, which overrides the defaults.
 
-use crate::etcd::duration_ms;
 pub use crate::places::{addresses, members, urls};
 use crate::places::{any_unspecified, from_elsewhere, leads_here};
+pub use crate::setting_value::{AuthToken, List, LogFormat, Parsed, SettingValue};
 use crate::{Outcome, secure, toml_file};
 use clap::Args;
 use serde::{Deserialize, Serialize};
@@ -18,6 +18,7 @@ use synod_door_etcd::EtcdConfig;
 use synod_host::{ClusterState, Config};
 use synod_jobs::MachineSettings;
 use synod_net::{Signer, Strength};
+use synod_s3::Redundancy;
 use synod_services::login::{Jwt, LoginConfig};
 
 /// Arguments of `synod server`.
@@ -94,7 +95,7 @@ settings! {
     /// Hosts below this domain name buckets: BUCKET.DOMAIN [default: buckets are in the path only]
     s3_domain: String = String::new(), "SYNOD_S3_DOMAIN", "DOMAIN";
     /// In how many parts large objects are kept, with data and with parity, such as 2+2 [default: as many as fit the number of nodes]
-    s3_parts: String = String::new(), "SYNOD_S3_PARTS", "DATA+PARITY";
+    s3_parts: Parsed<Option<Redundancy>> = Parsed::default(), "SYNOD_S3_PARTS", "DATA+PARITY";
     /// What clients are told to connect to [default: the listening addresses]
     advertise_client_urls: String = String::new(), "SYNOD_ADVERTISE_CLIENT_URLS", "URLS";
     /// What peers are told to connect to [default: the listening addresses]
@@ -102,7 +103,7 @@ settings! {
     /// The first members, NAME=URL separated by commas [default: this node alone]
     initial_cluster: String = String::new(), "SYNOD_INITIAL_CLUSTER", "MEMBERS";
     /// `new` to make the cluster, `existing` to join one that has added this node [default: new]
-    initial_cluster_state: String = "new".into(), "SYNOD_INITIAL_CLUSTER_STATE", "STATE";
+    initial_cluster_state: Parsed<ClusterState> = Parsed::new("new", ClusterState::New), "SYNOD_INITIAL_CLUSTER_STATE", "STATE";
     /// Tells apart clusters with equal addresses [default: synod-cluster]
     initial_cluster_token: String = "synod-cluster".into(), "SYNOD_INITIAL_CLUSTER_TOKEN", "TOKEN";
     /// Makes a new cluster secure: the file of `synod cluster-file`, the same on all nodes; all addresses speak TLS [default: none]
@@ -120,7 +121,7 @@ settings! {
     /// Clients whose certificates are in this revocation list are refused, PEM or DER [default: none]
     client_crl_file: PathBuf = PathBuf::new(), "SYNOD_CLIENT_CRL_FILE", "FILE";
     /// Clients' certificates must be for one of these hosts, separated by commas [default: for any]
-    client_cert_allowed_hostname: String = String::new(), "SYNOD_CLIENT_CERT_ALLOWED_HOSTNAME", "HOSTS";
+    client_cert_allowed_hostname: List = List::default(), "SYNOD_CLIENT_CERT_ALLOWED_HOSTNAME", "HOSTS";
     /// The certificate that members show each other, PEM; needed for https:// addresses [default: none]
     peer_cert_file: PathBuf = PathBuf::new(), "SYNOD_PEER_CERT_FILE", "FILE";
     /// The key to it, PEM [default: none]
@@ -134,9 +135,9 @@ settings! {
     /// Members whose certificates are in this revocation list are refused, PEM or DER [default: none]
     peer_crl_file: PathBuf = PathBuf::new(), "SYNOD_PEER_CRL_FILE", "FILE";
     /// Members' certificates must have one of these common names, separated by commas [default: any]
-    peer_cert_allowed_cn: String = String::new(), "SYNOD_PEER_CERT_ALLOWED_CN", "NAMES";
+    peer_cert_allowed_cn: List = List::default(), "SYNOD_PEER_CERT_ALLOWED_CN", "NAMES";
     /// Members' certificates must be for one of these hosts, separated by commas [default: for any]
-    peer_cert_allowed_hostname: String = String::new(), "SYNOD_PEER_CERT_ALLOWED_HOSTNAME", "HOSTS";
+    peer_cert_allowed_hostname: List = List::default(), "SYNOD_PEER_CERT_ALLOWED_HOSTNAME", "HOSTS";
     /// Without cert-file, https:// addresses for clients show a certificate that this node makes and nobody has signed [default: false]
     auto_tls: bool = false, "SYNOD_AUTO_TLS", "BOOL";
     /// The same between members: nobody can listen, but whoever reaches a peer port can speak as a member [default: false]
@@ -144,7 +145,7 @@ settings! {
     /// How long such certificates are good, years [default: 1]
     self_signed_cert_validity: u32 = 1, "SYNOD_SELF_SIGNED_CERT_VALIDITY", "YEARS";
     /// Ciphers for TLS 1.2, as etcd names them, separated by commas [default: all that are built]
-    cipher_suites: String = String::new(), "SYNOD_CIPHER_SUITES", "NAMES";
+    cipher_suites: List = List::default(), "SYNOD_CIPHER_SUITES", "NAMES";
     /// TLS1.2 or TLS1.3 [default: TLS1.2]
     tls_min_version: String = String::new(), "SYNOD_TLS_MIN_VERSION", "VERSION";
     /// TLS1.2 or TLS1.3 [default: TLS1.3]
@@ -156,7 +157,7 @@ settings! {
     /// /metrics needs no user at the clients' addresses either [default: false]
     open_metrics: bool = false, "SYNOD_OPEN_METRICS", "BOOL";
     /// Tokens that users get: simple, or jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=5m [default: simple]
-    auth_token: String = "simple".into(), "SYNOD_AUTH_TOKEN", "KIND";
+    auth_token: Parsed<AuthToken> = Parsed::new("simple", AuthToken::Simple), "SYNOD_AUTH_TOKEN", "KIND";
     /// For how long after its last use a simple token is good, s [default: 86400]
     auth_token_ttl_s: u64 = LoginConfig::default().token_ttl_s, "SYNOD_AUTH_TOKEN_TTL_S", "SECONDS";
     /// Work of a password's hash, 4 to 31: one more doubles it [default: 10]
@@ -166,7 +167,7 @@ settings! {
     /// The longest such pause, s; it begins with one second and doubles each time; 0: none [default: 30]
     password_pause_s: u64 = LoginConfig::default().pause_s, "SYNOD_PASSWORD_PAUSE_S", "SECONDS";
     /// How the cell agrees, fixed when it is made: raft, paxos or zab [default: as it was made, a new one: raft]
-    protocol: String = String::new(), "SYNOD_PROTOCOL", "NAME";
+    protocol: Parsed<Option<Protocol>> = Parsed::default(), "SYNOD_PROTOCOL", "NAME";
     /// A leader's heartbeat, ms. 10 to 1000 [default: 20]
     heartbeat_ms: u64 = Limits::default().heartbeat_ms, "SYNOD_HEARTBEAT_MS", "MS";
     /// Silence after which a follower campaigns (up to twice this), ms. At least 3 heartbeats [default: 150]
@@ -226,15 +227,15 @@ settings! {
     /// A prometheus.yml: what is scraped, evaluated and sent on besides; read again on SIGHUP [default: none]
     monitor_config: PathBuf = PathBuf::new(), "SYNOD_MONITOR_CONFIG", "FILE";
     /// Rule files, as patterns separated by commas; read again on SIGHUP [default: none]
-    monitor_rules: String = String::new(), "SYNOD_MONITOR_RULES", "PATTERNS";
+    monitor_rules: List = List::default(), "SYNOD_MONITOR_RULES", "PATTERNS";
     /// Evaluate the alerts about the cluster itself that are part of the program [default: true]
     monitor_shipped_rules: bool = true, "SYNOD_MONITOR_SHIPPED_RULES", "BOOL";
     /// Alertmanagers that are told of alerts, URLs separated by commas [default: none]
-    monitor_alertmanagers: String = String::new(), "SYNOD_MONITOR_ALERTMANAGERS", "URLS";
+    monitor_alertmanagers: List = List::default(), "SYNOD_MONITOR_ALERTMANAGERS", "URLS";
     /// Addresses that get alerts as Alertmanager's webhooks do, separated by commas [default: none]
-    monitor_webhooks: String = String::new(), "SYNOD_MONITOR_WEBHOOKS", "URLS";
+    monitor_webhooks: List = List::default(), "SYNOD_MONITOR_WEBHOOKS", "URLS";
     /// Labels that alerts get, NAME=VALUE separated by commas [default: none]
-    monitor_external_labels: String = String::new(), "SYNOD_MONITOR_EXTERNAL_LABELS", "LABELS";
+    monitor_external_labels: List = List::default(), "SYNOD_MONITOR_EXTERNAL_LABELS", "LABELS";
     /// Place jobs and run them on this node: whoever reaches the clients' port can run any program as this process's user [default: false]
     jobs: bool = false, "SYNOD_JOBS", "BOOL";
     /// What this node offers to jobs in place of what is found, NAME=VALUE separated by commas: cores, memory, disk, bandwidth, ports, gpus [default: what the machine has]
@@ -248,11 +249,11 @@ settings! {
     /// Hand leadership over when this node's disk, processors or memory are sick and another node's are not [default: false]
     heal: bool = false, "SYNOD_HEAL", "BOOL";
     /// Origins whose pages a browser may let ask over HTTP, separated by commas; *: all [default: none]
-    cors: String = String::new(), "SYNOD_CORS", "ORIGINS";
+    cors: List = List::default(), "SYNOD_CORS", "ORIGINS";
     /// error, warn, info, debug or trace [default: info]
     log_level: String = "info".into(), "SYNOD_LOG_LEVEL", "LEVEL";
     /// text, json, or etcd: JSON with the names that etcd gives its fields [default: text]
-    log_format: String = "text".into(), "SYNOD_LOG_FORMAT", "FORMAT";
+    log_format: Parsed<LogFormat> = Parsed::new("text", LogFormat::Text), "SYNOD_LOG_FORMAT", "FORMAT";
     /// If the data are damaged (all are read), set them aside and fetch everything from the peers [default: false]
     rebuild: bool = false, "SYNOD_REBUILD", "BOOL";
 }
@@ -299,7 +300,7 @@ impl ServerArgs {
 impl Settings {
     pub(crate) fn strength(&self) -> Strength {
         let (min, max) = (self.tls_min_version.clone(), self.tls_max_version.clone());
-        Strength { ciphers: urls(&self.cipher_suites), min, max }
+        Strength { ciphers: self.cipher_suites.value().clone(), min, max }
     }
 
     /// Returns the advertise setting that is missing for a wildcard listen address, and that listen
@@ -352,7 +353,6 @@ impl Settings {
 
     /// Rejects inconsistent settings.
     pub fn check(&self) -> Outcome {
-        self.protocol()?;
         if !self.advertise_s3_url.is_empty()
             && !["http://", "https://"].iter().any(|s| self.advertise_s3_url.starts_with(s))
         {
@@ -398,18 +398,12 @@ impl Settings {
         if !(4..=31).contains(&self.bcrypt_cost) {
             return Err("bcrypt-cost must be from 4 to 31".into());
         }
-        if !self.peer_cert_allowed_cn.is_empty() && !self.peer_cert_allowed_hostname.is_empty() {
+        if !self.peer_cert_allowed_cn.text().is_empty()
+            && !self.peer_cert_allowed_hostname.text().is_empty()
+        {
             return Err("give peer-cert-allowed-cn or peer-cert-allowed-hostname, not both".into());
         }
-        self.cluster_state().map(drop)
-    }
-
-    fn cluster_state(&self) -> Outcome<ClusterState> {
-        match self.initial_cluster_state.as_str() {
-            "new" => Ok(ClusterState::New),
-            "existing" => Ok(ClusterState::Existing),
-            other => Err(format!("initial-cluster-state is {other:?}; say new or existing")),
-        }
+        Ok(())
     }
 
     /// Returns the host configuration.
@@ -430,9 +424,9 @@ impl Settings {
             peer_urls: urls(&self.initial_advertise_peer_urls),
             client_urls: urls(&self.advertise_client_urls),
             initial_cluster: members(&self.initial_cluster)?,
-            cluster_state: self.cluster_state()?,
+            cluster_state: *self.initial_cluster_state.value(),
             token: self.initial_cluster_token.clone(),
-            protocol: self.protocol()?,
+            protocol: *self.protocol.value(),
             cell,
             // Sessions may be this short. The etcd API applies a higher minimum.
             lease_ttl_min: 1,
@@ -445,39 +439,14 @@ impl Settings {
         })
     }
 
-    fn protocol(&self) -> Outcome<Option<Protocol>> {
-        if self.protocol.is_empty() {
-            return Ok(None);
-        }
-        Ok(Some(self.protocol.parse()?))
-    }
-
     /// Returns the token signer if user tokens are JSON Web Tokens.
     fn jwt(&self) -> Outcome<Option<Arc<Jwt>>> {
-        let Some(options) = self.auth_token.strip_prefix("jwt") else {
-            return match self.auth_token.as_str() {
-                "simple" => Ok(None),
-                other => Err(format!("auth-token is {other:?}; say simple or jwt,...")),
-            };
+        let AuthToken::Jwt { method, public, private, ttl_ms } = self.auth_token.value() else {
+            return Ok(None);
         };
-        let (mut method, mut public, mut private) = (String::new(), None, None);
-        let mut ttl_ms = 300_000;
-        for option in urls(options) {
-            match option.split_once('=') {
-                Some(("sign-method", value)) => value.clone_into(&mut method),
-                Some(("pub-key", value)) => public = Some(PathBuf::from(value)),
-                Some(("priv-key", value)) => private = Some(PathBuf::from(value)),
-                Some(("ttl", value)) => ttl_ms = duration_ms("auth-token", value)?,
-                _ => {
-                    return Err(format!(
-                        "auth-token: {option:?} is not sign-method=, pub-key=, priv-key= or ttl="
-                    ));
-                }
-            }
-        }
-        let signer = Signer::open(&method, public.as_deref(), private.as_deref());
+        let signer = Signer::open(method, public.as_deref(), private.as_deref());
         let signer = signer.map_err(|e| format!("auth-token: {e}"))?;
-        Ok(Some(Arc::new(Jwt::new(signer, Duration::from_millis(ttl_ms)))))
+        Ok(Some(Arc::new(Jwt::new(signer, Duration::from_millis(*ttl_ms)))))
     }
 
     /// Returns the etcd API configuration.

@@ -1,6 +1,6 @@
 //! `synod worker`: runs a cluster's jobs on a machine that is not a member.
 
-use crate::settings::Settings;
+use crate::settings::{LogFormat, Parsed, Settings};
 use crate::worker_guard::{OutputGuard, Verifier};
 use crate::{Outcome, jobs, node, notify};
 use clap::Args;
@@ -46,7 +46,7 @@ pub struct WorkerArgs {
     log_level: String,
     /// text or json
     #[arg(long, env = "SYNOD_LOG_FORMAT", default_value = "text", value_name = "FORMAT")]
-    log_format: String,
+    log_format: Parsed<LogFormat>,
 }
 
 /// Loads or creates the worker's key, for clusters without tickets. Like task records, it survives
