@@ -112,8 +112,11 @@ impl Recording {
             let _ = members.watched.new_settings.set(changes::new_settings(&dir, &own.settings));
             let (to, records) = sync_channel(WAITING_MAX);
             let (dir, before) = (dir.clone(), members.watched.before.clone());
-            let write = move || write(&dir, bytes, &records, |end| drop(before.set(end)));
-            match std::thread::Builder::new().name("tokio-recorder".into()).spawn(write) {
+            let write = move || {
+                synod_host::contain_panics();
+                write(&dir, bytes, &records, |end| drop(before.set(end)));
+            };
+            match std::thread::Builder::new().name("recorder".into()).spawn(write) {
                 Ok(_) => Some(to),
                 Err(e) => {
                     tracing::warn!(error = %e, "nothing is recorded");

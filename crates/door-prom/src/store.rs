@@ -186,6 +186,7 @@ impl Monitor {
         let (stop, stopped) = channel();
         let own = shared.clone();
         let thread = std::thread::Builder::new().name("series-log".into()).spawn(move || {
+            synod_host::contain_panics();
             let log = keep::bring_back(&own);
             own.gateway.load(&own.settings.pushed_file());
             own.ready.store(true, Ordering::Release);
@@ -195,7 +196,10 @@ impl Monitor {
         let (stop_blocks, stopped) = channel();
         let own = shared.clone();
         let blocks = std::thread::Builder::new().name("series-blocks".into());
-        let blocks = blocks.spawn(move || keep::block_loop(&own, &stopped));
+        let blocks = blocks.spawn(move || {
+            synod_host::contain_panics();
+            keep::block_loop(&own, &stopped);
+        });
         let blocks = blocks.map_err(|e| StartError(format!("starting the blocks' thread: {e}")))?;
         *held(&shared.threads) = vec![(stop_blocks, blocks), (stop, thread)];
         let monitor = Monitor(shared);

@@ -129,7 +129,11 @@ pub(crate) async fn launch(
     std::thread::Builder::new()
         .name("core".into())
         .spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            // The callback runs only on the blocking pool, not on this thread.
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .on_thread_start(crate::contain_panics)
+                .enable_all()
+                .build();
             match runtime {
                 Ok(runtime) => {
                     let local = tokio::task::LocalSet::new();

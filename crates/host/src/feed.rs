@@ -33,8 +33,11 @@ impl Feed {
         self.latest.send_replace(newest);
         if left.iter().map(|revision| revision.events.len()).sum::<usize>() > EVENTS_AT_ONCE {
             // Freeing must not delay heartbeats. It happens inline only if the thread cannot start.
-            let drop = std::thread::Builder::new().name("tokio-drop".into());
-            let _ = drop.spawn(move || std::mem::drop(left));
+            let drop = std::thread::Builder::new().name("feed-drop".into());
+            let _ = drop.spawn(move || {
+                crate::contain_panics();
+                std::mem::drop(left);
+            });
         }
     }
 

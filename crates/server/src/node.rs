@@ -16,7 +16,7 @@ use synod_console::{Own, Recording, Rooted};
 use synod_coord::Need;
 use synod_door_etcd::{AskRooms, Etcd, EtcdConfig};
 use synod_door_prom::Monitor;
-use synod_host::Handle;
+use synod_host::{Handle, contain_panics, panics_are_contained};
 use synod_http::{Front, Limits, Listen, Request, Serving, reserve_descriptors};
 use synod_services::cells::Rooms;
 use synod_services::{Compaction, Keyspace};
@@ -83,16 +83,15 @@ fn log_filter(text: &str) -> Outcome<EnvFilter> {
     filter.ok_or_else(|| format!("log-level is {text:?}; say error, warn, info, debug or trace"))
 }
 
-/// Aborts the process on a panic in the core or store, so that peers see the failure instead of a
-/// member that only seems alive. Panics in API tasks and the monitor stay contained.
+/// Aborts the process on a panic in any thread that has not called [`contain_panics`], so that
+/// peers see the failure instead of a member that only seems alive.
 fn end_with_a_panic() {
     let tell = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         tell(panic);
-        let thread = std::thread::current();
-        let name = thread.name().unwrap_or_default();
-        let by_itself = ["main", "tokio", "series-"].iter().any(|begin| name.starts_with(begin));
-        if !by_itself {
+        if !panics_are_contained() {
+            let thread = std::thread::current();
+            let name = thread.name().unwrap_or_default();
             eprintln!("synod: the node ends, since its thread {name:?} did");
             std::process::abort();
         }
@@ -102,6 +101,8 @@ fn end_with_a_panic() {
 /// Runs a node until it is signaled to stop or fails.
 pub fn run_node(settings: &Settings) -> Outcome {
     end_with_a_panic();
+    // This thread runs API tasks if the runtime has no workers.
+    contain_panics();
     let threads = match settings.door_threads {
         0 => std::thread::available_parallelism().map_or(1, usize::from).div_ceil(2),
         n => n,
@@ -114,6 +115,7 @@ pub fn run_node(settings: &Settings) -> Outcome {
     if threads > 1 {
         builder.worker_threads(threads);
     }
+    builder.on_thread_start(contain_panics);
     let runtime =
         builder.enable_all().build().map_err(|e| format!("cannot start a runtime: {e}"))?;
     let done = runtime.block_on(serve(settings));
@@ -392,7 +394,7 @@ async fn hand_over(handle: &Handle) {
 
 #[cfg(test)]
 mod tests {
-    use super::{end_with_a_panic, log_filter};
+    use super::{contain_panics, end_with_a_panic, log_filter};
     use std::os::unix::process::ExitStatusExt;
     use std::process::Command;
 
@@ -407,6 +409,8 @@ mod tests {
     }
 
     const ASKED: &str = "TEST_PANIC_OF";
+    /// The only thread in the test that opts out.
+    const CONTAINED: &str = "recorder";
 
     /// Runs itself again, as a process whose thread of this name panics.
     fn ends(thread: &str) -> std::process::Output {
@@ -420,17 +424,22 @@ mod tests {
     fn a_panic_of_the_core_ends_the_process() {
         if let Ok(thread) = std::env::var(ASKED) {
             end_with_a_panic();
-            let panics = std::thread::Builder::new().name(thread).spawn(|| panic!("a bug"));
+            let opts_out = thread == CONTAINED;
+            let panics = std::thread::Builder::new().name(thread).spawn(move || {
+                if opts_out {
+                    contain_panics();
+                }
+                panic!("a bug")
+            });
             assert!(panics.expect("a thread").join().is_err());
             return;
         }
-        for thread in ["core", "journal", "state-flush"] {
+        // A name alone exempts no thread.
+        for thread in ["core", "journal", "state-flush", "state-compact", "tokio-impostor"] {
             let out = ends(thread);
             let said = String::from_utf8_lossy(&out.stderr);
             assert!(out.status.signal().is_some() && said.contains("the node ends"), "{said}");
         }
-        for thread in ["tokio-rt-worker", "series-log"] {
-            assert!(ends(thread).status.success());
-        }
+        assert!(ends(CONTAINED).status.success());
     }
 }

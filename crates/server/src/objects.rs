@@ -178,6 +178,7 @@ pub async fn start(
         .worker_threads(threads)
         .thread_name("tokio-objects")
         .on_thread_start(|| {
+            synod_host::contain_panics();
             let _ = rustix::process::nice(NICE);
         })
         .enable_all()

@@ -374,7 +374,7 @@ impl Drop for Workers {
         self.stop.store(true, Ordering::Relaxed);
         self.wake = None;
         for thread in self.threads.drain(..) {
-            // A panic in a worker is a failed flush, which `check` has reported.
+            // In a node, a worker's panic has already aborted the process.
             let _ = thread.join();
         }
     }
