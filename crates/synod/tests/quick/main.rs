@@ -2,6 +2,7 @@
 
 #[path = "../cluster/common/mod.rs"]
 mod common;
+mod error_phrases;
 mod etcdctl;
 mod first_words;
 mod logs;
