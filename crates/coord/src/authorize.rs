@@ -3,7 +3,7 @@
 use crate::txn::one;
 use crate::{Need, Who};
 use std::fmt;
-use synod_mvcc::{KeyRange, Right, Users};
+use synod_mvcc::{Grant, KeyRange, Right, Users};
 
 /// An action on a resource, to be authorized.
 #[derive(Clone, Copy, Debug)]
@@ -12,6 +12,8 @@ pub enum Action<'a> {
     Call(Need),
     /// Use keys. Locks, files, services, buckets and znodes have keys that stand for them.
     Keys(&'a KeyRange, Right),
+    /// Use at least one key of a range.
+    AnyKey(&'a KeyRange, Right),
     /// Use something that belongs to the user of this name.
     OwnedBy(&'a str),
     /// Read the rights of a role.
@@ -23,7 +25,7 @@ impl Action<'_> {
     pub fn resource(&self) -> &[u8] {
         match self {
             Action::Call(_) => b"",
-            Action::Keys(range, _) => &range.key,
+            Action::Keys(range, _) | Action::AnyKey(range, _) => &range.key,
             Action::OwnedBy(name) | Action::ReadRole(name) => name.as_bytes(),
         }
     }
@@ -95,7 +97,9 @@ pub fn decide(
     policy.combine(if users.enabled { by_roles(users, who, action) } else { Ok(()) })
 }
 
-fn by_roles(users: &Users, who: &Who, action: Action<'_>) -> Result<(), Denial> {
+/// Returns the verdict of the caller's roles, even while users are off. S3 needs it in this form: its
+/// requests are always signed, and it reads a bucket's ACLs only if the roles refuse.
+pub fn by_roles(users: &Users, who: &Who, action: Action<'_>) -> Result<(), Denial> {
     let id = match (who, action) {
         (Who::Member, _) | (_, Action::Call(Need::Nothing)) => return Ok(()),
         (Who::Nobody, _) => return Err(Denial::Anonymous),
@@ -111,6 +115,11 @@ fn by_roles(users: &Users, who: &Who, action: Action<'_>) -> Result<(), Denial> 
         Action::Call(Need::Root) => (false, Denial::NotRoot),
         Action::Call(Need::Api(key, right)) => (users.may(name, &one(key), right), Denial::NoRight),
         Action::Keys(range, right) => (users.may(name, range, right), Denial::NoRight),
+        Action::AnyKey(range, right) => {
+            let mut grants = user.roles.iter().filter_map(|role| users.roles.get(role)).flatten();
+            let gives = |grant: &Grant| if right == Right::Read { grant.read } else { grant.write };
+            (grants.any(|grant| gives(grant) && grant.range.overlaps(range)), Denial::NoRight)
+        }
         Action::OwnedBy(owner) => (owner == name, Denial::NotOwner),
         Action::ReadRole(role) => (user.roles.contains(role), Denial::NotRoot),
     };
@@ -122,7 +131,7 @@ mod tests {
     use super::ResourcePolicy::{Abstains, Allows, Denies};
     use super::*;
     use crate::prefix_range;
-    use synod_mvcc::{Grant, ROOT, User};
+    use synod_mvcc::{ROOT, User};
 
     fn users() -> Users {
         let mut users = Users { enabled: true, ..Users::default() };
@@ -138,6 +147,7 @@ mod tests {
     #[test]
     fn each_refusal_has_its_reason() {
         let (users, key) = (users(), one("app/x"));
+        let (wider, apart) = (prefix_range(b"a"), prefix_range(b"b"));
         let ask = |who: Who, action| decide(&users, &who, action, Abstains).err();
         for (action, for_ann) in [
             (Action::Call(Need::User), None),
@@ -145,6 +155,9 @@ mod tests {
             (Action::Call(Need::SEE_NODE), Some(Denial::NoRight)),
             (Action::Keys(&key, Right::Read), None),
             (Action::Keys(&key, Right::Write), Some(Denial::NoRight)),
+            (Action::AnyKey(&wider, Right::Read), None),
+            (Action::AnyKey(&wider, Right::Write), Some(Denial::NoRight)),
+            (Action::AnyKey(&apart, Right::Read), Some(Denial::NoRight)),
             (Action::OwnedBy("ann"), None),
             (Action::OwnedBy("bob"), Some(Denial::NotOwner)),
             (Action::ReadRole("reader"), None),

@@ -54,7 +54,7 @@ pub mod txn;
 
 pub use access::{Kind, Need, Who};
 pub use acquire::{Acquisition, Step, Way};
-pub use authorize::{Action, Denial, ResourcePolicy, decide};
+pub use authorize::{Action, Denial, ResourcePolicy, by_roles, decide};
 pub use claim::{Claim, SessionRecord};
 pub use clock::{DRIFT_MAX_PERCENT, SessionClock, SessionState};
 pub use deadlock::{Wait, circle};

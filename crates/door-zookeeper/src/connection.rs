@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use synod_mvcc::{Acl, AuthId, NewZnode, ZnodeError, ZnodeOp};
 use synod_net::Stream;
+use synod_services::access::ResourcePolicy;
 use synod_services::znode::{self, Session, Tree};
 use synod_services::{Error, Kind, access};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -580,7 +581,7 @@ impl Connection<'_> {
     /// Answers a request that was refused as a whole.
     fn not_written(&mut self, asked: &Asked, error: i32) -> io::Result<()> {
         if error == code::NO_AUTH {
-            self.audit_forbidden(&asked.targets);
+            self.audit_write(&asked.targets, ResourcePolicy::Abstains);
         }
         self.bare(asked.xid, error)
     }
@@ -594,7 +595,7 @@ impl Connection<'_> {
             if let Err((culprit, ZnodeError::NoAuth)) = &answer.done
                 && let Some(target) = targets.get(*culprit)
             {
-                target.audit();
+                self.audit_write(std::slice::from_ref(target), ResourcePolicy::Denies);
             }
             self.catch_up(answer.revision).await?;
             answer::written(&mut self.wire.goes, *xid, answer, shapes, *multi);

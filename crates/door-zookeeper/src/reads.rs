@@ -8,7 +8,6 @@ use crate::budget::{
 };
 use crate::connection::{Connection, broken, failed};
 use crate::jute::Put;
-use crate::rights::audit_refusal;
 use crate::watches::{Change, Mode, News, Of};
 use crate::{auth, server::Inner};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -16,7 +15,8 @@ use std::collections::BTreeSet;
 use std::io;
 use synod_mvcc::{ZnodeStat, perms};
 use synod_services::Kind;
-use synod_services::znode::{self, Node, Tree};
+use synod_services::access::ResourcePolicy;
+use synod_services::znode::{Node, Tree};
 use tokio::task::coop::consume_budget;
 use tokio::time::timeout;
 
@@ -64,12 +64,6 @@ impl Connection<'_> {
         }
     }
 
-    /// Audits the refusal of the present read, and returns its error code.
-    fn deny(&self, path: &[u8]) -> i32 {
-        audit_refusal(self.operation, path);
-        code::NO_AUTH
-    }
-
     /// Looks up a node. Returns an error code if the client has none of `perms`.
     async fn look(
         &self,
@@ -83,12 +77,20 @@ impl Connection<'_> {
         if !is_path(path, false) {
             return Ok(Ok(None));
         }
+        if !self.authorize_read(path, ResourcePolicy::Abstains) {
+            return Ok(Err(code::NO_AUTH));
+        }
         match tree.node(path).await {
+            // The right was withdrawn after the check above.
             Err(e) if matches!(e.kind(), Kind::PermissionDenied | Kind::Unauthenticated) => {
-                Ok(Err(self.deny(path)))
+                Ok(Err(code::NO_AUTH))
             }
-            Ok(Some(node)) if perms != 0 && !node.acl.allows(&self.ids, perms) => {
-                Ok(Err(self.deny(path)))
+            Ok(Some(node))
+                if perms != 0
+                    && !node.acl.allows(&self.ids, perms)
+                    && !self.authorize_read(path, ResourcePolicy::Denies) =>
+            {
+                Ok(Err(code::NO_AUTH))
             }
             found => found.map(Ok).map_err(failed),
         }
@@ -194,10 +196,8 @@ impl Connection<'_> {
                     return self.refuse(xid, limit);
                 }
             }
-            (Ask::CountBelow { .. }, Some(_))
-                if !znode::may_read_below(&self.server.cell, path) =>
-            {
-                return self.bare(xid, self.deny(path));
+            (Ask::CountBelow { .. }, Some(_)) if !self.authorize_read_below(path) => {
+                return self.bare(xid, code::NO_AUTH);
             }
             (Ask::CountBelow { .. }, Some(_)) => {
                 below = tree.count_below(path).await.map_err(failed)?

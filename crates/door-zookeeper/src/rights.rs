@@ -1,29 +1,28 @@
-//! Access checks that outlast a single request, and the audit log of refusals.
+//! Turns ZooKeeper's operations into actions for the common authorizer, which audits refusals.
 
 use crate::connection::{Connection, broken};
 use bytes::Bytes;
-use std::io;
+use std::{fmt, io};
 use synod_mvcc::{Acl, AuthId, Right, Users, ZnodeOp, perms};
-use synod_services::access::{self, Action, Need, ResourcePolicy, Who};
-use synod_services::{audit, znode};
+use synod_services::access::{self, Action, Need, ResourcePolicy};
+use synod_services::znode;
 
-/// Returns whether the caller may have a connection, and audits a refusal.
-pub fn admit(users: &Users) -> bool {
-    let admitted = access::allows(users, Action::Call(Need::User), ResourcePolicy::Abstains);
-    if !admitted {
-        audit_refusal("connect", b"");
+/// An operation's name in the audit log.
+struct Method(&'static str);
+
+impl fmt::Display for Method {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ZooKeeper/{}", self.0)
     }
-    admitted
 }
 
-/// Writes to the audit log that the caller was refused an operation on a path.
-pub fn audit_refusal(operation: &str, path: &[u8]) {
-    let who = access::who();
-    let code = if who == Who::Nobody { "Unauthenticated" } else { "PermissionDenied" };
-    audit::refused(&who, access::from(), &format!("ZooKeeper/{operation}"), path, code);
+/// Returns whether the caller may have a connection.
+pub fn admit(users: &Users) -> bool {
+    let (method, action) = (Method("connect"), Action::Call(Need::User));
+    access::authorize_resource(users, &method, b"", action, ResourcePolicy::Abstains).is_ok()
 }
 
-/// The details of a write that the audit log needs.
+/// An operation on a znode, and the right that it needs.
 pub struct Target {
     operation: &'static str,
     path: Bytes,
@@ -43,10 +42,6 @@ impl Target {
         };
         Target { operation, path: path.clone(), right }
     }
-
-    pub fn audit(&self) {
-        audit_refusal(self.operation, &self.path);
-    }
 }
 
 impl Connection<'_> {
@@ -65,12 +60,23 @@ impl Connection<'_> {
         Ok(())
     }
 
-    /// Audits a request that the user's roles do not allow, by its first forbidden operation.
-    pub fn audit_forbidden(&self, targets: &[Target]) {
-        let cell = &self.server.cell;
-        let forbidden = targets.iter().find(|one| !znode::may(cell, &one.path, one.right));
-        if let Some(target) = forbidden.or(targets.first()) {
-            target.audit();
+    /// Returns whether the current read is allowed, given the verdict of the znode's ACL.
+    pub fn authorize_read(&self, path: &[u8], acl: ResourcePolicy) -> bool {
+        znode::authorize(&self.server.cell, &Method(self.operation), path, Right::Read, acl).is_ok()
+    }
+
+    /// Returns whether the current read may cover all descendants of a znode.
+    pub fn authorize_read_below(&self, path: &[u8]) -> bool {
+        znode::authorize_below(&self.server.cell, &Method(self.operation), path).is_ok()
+    }
+
+    /// Has the authorizer audit the first forbidden operation of a refused write. The cell has
+    /// enforced the decision already, when it proposed or applied the write.
+    pub fn audit_write(&self, targets: &[Target], acl: ResourcePolicy) {
+        for Target { operation, path, right } in targets {
+            if znode::authorize(&self.server.cell, &Method(operation), path, *right, acl).is_err() {
+                return;
+            }
         }
     }
 }

@@ -213,6 +213,7 @@ impl Front {
     /// Routes the paths under `prefix` to `api`. The longest prefix wins. `needs` returns the
     /// permission that a request requires.
     pub fn route(&mut self, prefix: &str, needs: fn(&Request) -> Need, api: impl Api) {
+        tracing::debug!(api = prefix, "added a route");
         self.routes.push(Route { prefix: prefix.to_owned(), needs, api: Arc::new(api) });
         self.routes.sort_by_key(|route| std::cmp::Reverse(route.prefix.len()));
     }

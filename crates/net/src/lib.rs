@@ -1,5 +1,5 @@
 //! TLS for client and peer connections: certificates that reload when their files change, and a
-//! stream that is plaintext or encrypted.
+//! stream that is plaintext or encrypted. The writer of the [`audit`] log is here too.
 //!
 //! **Invariants**
 //! - A mismatched certificate and key are never loaded. The previous pair stays in use.
@@ -10,6 +10,7 @@
 //! **Must not know**: the application protocol.
 
 mod anybody;
+pub mod audit;
 mod authority;
 mod caller;
 mod options;

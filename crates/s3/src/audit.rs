@@ -1,4 +1,4 @@
-//! Audit log entries of the S3 and registry APIs, with the fields of the other APIs' entries.
+//! Describes S3 and registry requests for the common audit log.
 
 use crate::error::Refused;
 use crate::query::Query;
@@ -9,11 +9,9 @@ use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode, Uri};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use synod_http::{Caller, Request};
-use synod_net::Rate;
-
-static REFUSALS: Mutex<Rate> = Mutex::new(Rate::new());
+use synod_net::audit::Entry;
 
 /// The request details that the audit log needs after the request is consumed.
 pub struct Attempt {
@@ -50,22 +48,17 @@ impl Attempt {
         if refused.status != StatusCode::FORBIDDEN && !is_login {
             return;
         }
-        let left_out = REFUSALS.lock().unwrap_or_else(PoisonError::into_inner).tell();
-        let Some(left_out) = left_out else { return };
         let user = self.access_key.get().cloned().or_else(|| self.basic_user());
         let user = user.and_then(|key| users::user_of(&key));
-        tracing::warn!(
-            target: "synod::audit",
-            event = "refused",
-            user = user.as_deref(),
-            address = self.address.map(tracing::field::display),
-            method = self.operation(),
-            key,
-            code = refused.code,
-            error = refused.message.as_str(),
-            left_out = Some(left_out).filter(|count| *count > 0),
-            "refused a request because of who asks"
-        );
+        let (address, method) = (self.address, self.operation());
+        Entry {
+            user: user.as_deref(),
+            address,
+            method: &method,
+            key: Some(key),
+            code: refused.code,
+        }
+        .refused(Some(&refused.message));
     }
 
     /// Returns an operation name such as `S3/PUT?acl`. Omits the rest of the query, which may hold
@@ -106,13 +99,6 @@ pub fn refused_object(call: &Call, key: &str, refused: &Refused) {
 /// Logs a rotation of the secrets.
 pub fn rotated(call: &Call) {
     let address = attempt_of(&call.head).and_then(|attempt| attempt.address);
-    tracing::info!(
-        target: "synod::audit",
-        event = "changed",
-        user = call.who.name(),
-        address = address.map(tracing::field::display),
-        method = "ObjectKeyRotate",
-        code = "OK",
-        "changed who may do what, or takes part"
-    );
+    let user = call.who.name();
+    Entry { user, address, method: "ObjectKeyRotate", key: None, code: "OK" }.changed();
 }

@@ -2,10 +2,10 @@
 
 use super::*;
 use crate::dial::Dialler;
-use crate::keyspace::Rights;
 use crate::quarantine::{QuarantinePage, Quarantined};
 use crate::repair::tests::copies;
 use crate::store::Store;
+use crate::test_nodes::Rights;
 use crate::test_nodes::{Nodes, until};
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
@@ -176,7 +176,7 @@ async fn only_root_decides_on_quarantined_files() {
         json!({ "discard": { "blobs": [] } }),
         json!({ "recover": { "blobs": [], "replace": false } }),
     ];
-    let rights = Rights { number: 1, read: true, write: true, all: false };
+    let rights = Rights { number: 1, read: true, write: true };
     nodes.keys.allow("ann", "b", Some(rights));
     let (_, _, pair) = nodes.told("GET", "/?synod-key=ann", &[], "").await;
     nodes.access = serde_json::from_str(&pair).expect("a key pair");

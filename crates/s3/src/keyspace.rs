@@ -25,9 +25,10 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::Pin;
+use std::sync::Arc;
 use synod_coord::prefix_range;
 use synod_coord::txn::{change_if, delete, put};
-use synod_mvcc::{Compare, KeyRange, TxnRequest};
+use synod_mvcc::{Compare, KeyRange, TxnRequest, Users};
 
 /// A boxed future for a keyspace operation.
 pub type Later<'a, T> = Pin<Box<dyn Future<Output = Result<T, Fault>> + Send + 'a>>;
@@ -106,9 +107,8 @@ pub trait Keyspace: Send + Sync + 'static {
     fn snapshot(&self) -> Box<dyn Snapshot>;
     /// Applies a change if its conditions hold, and returns whether they did.
     fn commit(&self, change: Change) -> Later<'_, bool>;
-    /// Returns a user's permissions on a bucket from local state, or `None` if the user does not
-    /// exist.
-    fn rights(&self, user: &str, bucket: &str) -> Option<Rights>;
+    /// Returns the cluster's users and roles, according to local state.
+    fn users(&self) -> Arc<Users>;
     /// Returns whether the node is a cluster member, according to local state.
     fn is_member(&self, node: &str) -> bool;
 }
@@ -121,6 +121,11 @@ pub trait Snapshot: Send + 'static {
 }
 
 impl dyn Keyspace {
+    /// Returns a user's number, which changes with each password, or `None` for an unknown user.
+    pub(crate) fn user_number(&self, name: &str) -> Option<u64> {
+        self.users().users.get(name).map(|user| user.number)
+    }
+
     /// Runs `read` against a current snapshot on a blocking thread.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
@@ -140,19 +145,6 @@ impl dyn Keyspace {
     ) -> Result<Vec<Pair>, Fault> {
         self.read(move |now| now.page(&from, &to, most)).await
     }
-}
-
-/// A user's permissions on a bucket.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Rights {
-    /// The user number, which changes with each password.
-    pub number: u64,
-    /// Whether the user may read all keys of the bucket.
-    pub read: bool,
-    /// Whether the user may write all keys of the bucket.
-    pub write: bool,
-    /// Whether the user has the `root` role.
-    pub all: bool,
 }
 
 /// Decodes a JSON record.

@@ -89,7 +89,7 @@ pub use credentials::new_secrets;
 pub use explain::{Explained, Held, Piece};
 pub use holders::Holders;
 pub use keyspace::{
-    ACCESS, Access, Change, Fault, Keyspace, Later, Node, Pair, ROOT, Rights, Snapshot, of_bucket,
+    ACCESS, Access, Change, Fault, Keyspace, Later, Node, Pair, ROOT, Snapshot, of_bucket,
 };
 pub use quarantine::{DISCARDED_MAX, QuarantinePage, QuarantineRequest, Quarantined};
 pub use query::encode as encode_name;
@@ -98,7 +98,7 @@ pub use registry::BUCKET as IMAGES;
 pub use scrub::Scrub;
 pub use sign::presign;
 pub use start::{Objects, Settings, start};
-pub use users::pair_of_user;
+pub use users::{may_write, pair_of_user};
 pub use work::{NodeStatus, Status};
 
 /// The key prefix of the node addresses: `synod/s3/node/NAME`.

@@ -1,7 +1,7 @@
 //! An in-process test cluster with an in-memory keyspace.
 
 use crate::keyspace::{ACCESS, Access, Change, Fault, Keyspace, Later, Pair};
-use crate::keyspace::{Rights, Snapshot};
+use crate::keyspace::{Snapshot, of_bucket};
 use crate::start::{Settings, start};
 use crate::{keyspace as keys, sign, time};
 use bytes::Bytes;
@@ -15,10 +15,18 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use synod_http::{Counts, Serving};
-use synod_mvcc::{Compare, CompareResult, CompareTarget, KeyRange};
+use synod_mvcc::{Compare, CompareResult, CompareTarget, Grant, KeyRange, Users};
 
 /// Values with their revisions, by key.
 type Pairs = BTreeMap<Vec<u8>, (Vec<u8>, i64)>;
+
+/// A user's number, and what the user's role allows in a bucket.
+#[derive(Clone, Copy, Default)]
+pub struct Rights {
+    pub number: u64,
+    pub read: bool,
+    pub write: bool,
+}
 
 #[derive(Default)]
 pub struct Memory(
@@ -102,10 +110,20 @@ impl Keyspace for Memory {
     fn commit(&self, change: Change) -> Later<'_, bool> {
         Box::pin(async move { Ok::<_, Fault>(self.made(change)) })
     }
-    fn rights(&self, user: &str, bucket: &str) -> Option<Rights> {
-        let all = self.1.lock().expect("no panic");
-        let of = |bucket: &str| all.get(&(user.to_owned(), bucket.to_owned())).copied();
-        of("").map(|none| of(bucket).unwrap_or(none))
+    fn users(&self) -> Arc<Users> {
+        let mut users = Users::default();
+        for ((name, bucket), rights) in self.1.lock().expect("no panic").iter() {
+            let (user, role) = (users.users.entry(name.clone()).or_default(), format!("of {name}"));
+            if bucket.is_empty() {
+                user.number = rights.number;
+                continue;
+            }
+            user.roles.insert(role.clone());
+            let range = synod_coord::prefix_range(of_bucket(bucket).as_bytes());
+            let grant = Grant { range, read: rights.read, write: rights.write };
+            users.roles.entry(role).or_default().push(grant);
+        }
+        Arc::new(users)
     }
     fn is_member(&self, node: &str) -> bool {
         !self.2.lock().expect("no panic").contains(node)

@@ -11,13 +11,14 @@ use crate::blob_id::hex;
 use crate::error::{Outcome, Refused};
 use crate::hub::Hub;
 use crate::keyspace::{self as keys, Access, Change, Fault, Keyspace, Later, Pair};
-use crate::keyspace::{Rights, Secret, Snapshot};
+use crate::keyspace::{Secret, Snapshot};
 use crate::query::{decode, encode};
 use http::StatusCode;
 use ring::hmac;
 use std::sync::Arc;
-use synod_coord::S3_USERS;
 use synod_coord::txn::written_at;
+use synod_coord::{Action, Need, S3_USERS, UserId, Who as Principal, by_roles, prefix_range};
+use synod_mvcc::{Right, Users};
 
 /// The prefix of a user's access key. The user name follows.
 const OF_USER: &str = "user-";
@@ -78,14 +79,21 @@ fn pair(secret: &Secret, user: &str, number: u64) -> Access {
     Access { access_key: format!("{OF_USER}{}", encode(user)), secret_key }
 }
 
-/// Returns a user's permissions on a bucket. With an empty bucket name, only root has any.
-fn rights(all: &dyn Keyspace, user: &str, bucket: &str) -> Option<Rights> {
-    let mut rights = all.rights(user, bucket)?;
+/// Asks the common authorizer whether a principal's roles give a right on a bucket. Only root has
+/// rights on the empty bucket name, which stands for the service.
+fn roles_allow(users: &Users, principal: &Principal, bucket: &str, right: Right) -> bool {
     // Permissions on the store's metadata keys must not apply to a bucket of the same name.
-    if !rights.all && (bucket.is_empty() || keys::KINDS.contains(&bucket)) {
-        (rights.read, rights.write) = (false, false);
+    if bucket.is_empty() || keys::KINDS.contains(&bucket) {
+        return by_roles(users, principal, Action::Call(Need::Root)).is_ok();
     }
-    Some(rights)
+    let range = prefix_range(keys::of_bucket(bucket).as_bytes());
+    by_roles(users, principal, Action::Keys(&range, right)).is_ok()
+}
+
+/// Returns whether a user's roles allow writing a bucket. This is the check for [`Change::by`].
+pub fn may_write(users: &Users, user: &str, bucket: &str) -> bool {
+    let principal = Principal::User(UserId::current(users, user.into()));
+    roles_allow(users, &principal, bucket, Right::Write)
 }
 
 impl Hub {
@@ -124,16 +132,16 @@ impl Hub {
 
     /// Looks up a user by name.
     pub fn user_named(&self, name: &str) -> Outcome<Who> {
-        let rights = self.keys.rights(name, "").ok_or_else(|| no_user(name))?;
-        Ok(Who::User(name.to_owned(), rights.number))
+        let number = self.keys.user_number(name).ok_or_else(|| no_user(name))?;
+        Ok(Who::User(name.to_owned(), number))
     }
 
     /// Returns a user's key pair and user number.
     pub async fn user(&self, user: &str) -> Outcome<Option<(Access, u64)>> {
-        let Some(rights) = self.keys.rights(user, "") else { return Ok(None) };
+        let Some(number) = self.keys.user_number(user) else { return Ok(None) };
         let secret = self.keys.get(keys::SECRET.into()).await?;
         let secret = secret.map(|secret| keys::decode::<Secret>(&secret)).transpose()?;
-        Ok(secret.map(|secret| (pair(&secret, user, rights.number), rights.number)))
+        Ok(secret.map(|secret| (pair(&secret, user, number), number)))
     }
 }
 
@@ -154,19 +162,27 @@ impl Who {
         }
     }
 
-    fn rights(&self, hub: &Hub, bucket: &str) -> Rights {
+    /// Returns the principal that the caller's key pair stands for. A user's pair ends with the
+    /// password that it was derived for.
+    fn principal(&self, users: &Users) -> Principal {
         match self {
-            Who::Anybody => Rights::default(),
-            Who::Cluster => Rights { all: true, read: true, write: true, ..Rights::default() },
-            Who::User(user, number) => rights(&*hub.keys, user, bucket)
-                .filter(|rights| rights.number == *number)
-                .unwrap_or_default(),
+            Who::Cluster => Principal::Member,
+            Who::User(name, number) => {
+                let id = UserId::current(users, name.as_str().into());
+                if id.number() == *number { Principal::User(id) } else { Principal::Nobody }
+            }
+            Who::Anybody => Principal::Nobody,
         }
+    }
+
+    fn has(&self, hub: &Hub, bucket: &str, right: Right) -> bool {
+        let users = hub.keys.users();
+        roles_allow(&users, &self.principal(&users), bucket, right)
     }
 
     /// Returns whether the caller has full access.
     pub fn is_root(&self, hub: &Hub) -> bool {
-        self.rights(hub, "").all
+        self.has(hub, "", Right::Write)
     }
 
     /// Rejects a caller without full access.
@@ -181,8 +197,7 @@ impl Who {
 
     /// Returns whether a bucket is visible to the caller.
     pub fn sees(&self, hub: &Hub, bucket: &str) -> bool {
-        let rights = self.rights(hub, bucket);
-        rights.read || rights.write
+        self.has(hub, bucket, Right::Read) || self.has(hub, bucket, Right::Write)
     }
 
     /// Checks that a role allows reading or writing the bucket, and describes the permission.
@@ -196,8 +211,7 @@ impl Who {
                 }
             };
         };
-        let rights = self.rights(hub, bucket);
-        let may = if writes { rights.write } else { rights.read };
+        let may = self.has(hub, bucket, if writes { Right::Write } else { Right::Read });
         let (right, keys) = (if writes { "WRITE" } else { "READ" }, keys::of_bucket(bucket));
         if may {
             return Ok(format!("a role of {user:?} has {right} on the keys {keys}"));
@@ -256,7 +270,7 @@ impl Keyspace for Limited {
     }
 
     fn commit(&self, mut change: Change) -> Later<'_, bool> {
-        if self.who.rights(&self.hub, &self.bucket).write {
+        if self.who.has(&self.hub, &self.bucket, Right::Write) {
             if let Who::User(user, _) = &self.who {
                 change.by = Some((user.clone(), self.bucket.clone()));
             }
@@ -286,8 +300,8 @@ impl Keyspace for Limited {
         })
     }
 
-    fn rights(&self, user: &str, bucket: &str) -> Option<Rights> {
-        self.hub.keys.rights(user, bucket)
+    fn users(&self) -> Arc<Users> {
+        self.hub.keys.users()
     }
 
     fn is_member(&self, node: &str) -> bool {
@@ -303,7 +317,7 @@ pub fn no_user(name: &str) -> Refused {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_nodes::Nodes;
+    use crate::test_nodes::{Nodes, Rights};
 
     async fn pair_of(nodes: &Nodes, user: &str) -> Access {
         let path = format!("/?synod-key={}", encode(user));
@@ -372,7 +386,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn what_is_agreed_on_when_the_right_is_gone_changes_nothing() {
         let nodes = Nodes::start().await;
-        let both = Rights { number: 5, read: true, write: true, ..Rights::default() };
+        let both = Rights { number: 5, read: true, write: true };
         nodes.keys.allow("ann", "b", Some(both));
         let dir = tempfile::tempdir().expect("a folder");
         let store = crate::store::Store::open(dir.path()).expect("a store");

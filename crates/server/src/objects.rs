@@ -6,15 +6,14 @@ use crate::settings::Settings;
 use http::{Response, StatusCode};
 use std::sync::{Arc, OnceLock};
 use synod_cell::Failure;
-use synod_coord::prefix_range;
 use synod_coord::txn::between;
 use synod_door_etcd::Etcd;
 use synod_host::{Handle, RequestError};
 use synod_http::{Body, Caller, Counts, Front, Request, about_node, respond};
 use synod_metrics::{Family, Page, counter, gauge};
-use synod_mvcc::{Command, Error, KeyValue, Outcome as Done, Published, Right, Users, View};
+use synod_mvcc::{Command, Error, KeyValue, Outcome as Done, Published, Users, View};
 use synod_net::{Tls, TlsOptions};
-use synod_s3::{Change, Fault, Keyspace, Later, Pair, Rights, Snapshot};
+use synod_s3::{Change, Fault, Keyspace, Later, Pair, Snapshot};
 use synod_services::{Error as Refusal, Keyspace as Keys, LeaderJob};
 use tokio::task::JoinSet;
 
@@ -262,7 +261,7 @@ impl Keyspace for Member {
                 *value = self.0.sealer().seal(key, value).map_err(fault)?.to_vec();
             }
             let permit = |users: &Users| match &by {
-                Some((user, bucket)) if !rights(users, user, bucket).is_some_and(|r| r.write) => {
+                Some((user, bucket)) if !synod_s3::may_write(users, user, bucket) => {
                     Err(Refusal::Denied)
                 }
                 _ => Ok(()),
@@ -275,8 +274,8 @@ impl Keyspace for Member {
         })
     }
 
-    fn rights(&self, user: &str, bucket: &str) -> Option<Rights> {
-        rights(&self.0.users(), user, bucket)
+    fn users(&self) -> Arc<Users> {
+        self.0.users()
     }
 
     fn is_member(&self, node: &str) -> bool {
@@ -284,15 +283,6 @@ impl Keyspace for Member {
         let members = published.members();
         members.is_empty() || members.values().any(|member| member.name == node)
     }
-}
-
-/// Returns a user's permissions on a bucket, or `None` for an unknown user.
-fn rights(users: &Users, user: &str, bucket: &str) -> Option<Rights> {
-    let keys = prefix_range(synod_s3::of_bucket(bucket).as_bytes());
-    let number = users.users.get(user)?.number;
-    let may = |right| users.may(user, &keys, right);
-    let (read, write) = (may(Right::Read), may(Right::Write));
-    Some(Rights { number, read, write, all: users.is_root(user) })
 }
 
 fn pair(kv: KeyValue) -> Pair {

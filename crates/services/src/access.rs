@@ -15,6 +15,7 @@ pub use synod_coord::{Action, Certificate, Need, ResourcePolicy, UserId, Who};
 use crate::delegation::Delegation;
 use crate::{Error, Keyspace, Result, audit, session};
 use bytes::Bytes;
+use std::fmt::Display;
 use std::net::IpAddr;
 use std::sync::Arc;
 use synod_coord::{Denial, covers_secret, decide, governing, is_secret, session_key};
@@ -30,7 +31,7 @@ pub struct Asker {
     pub who: Who,
     /// The address of a client.
     pub from: Option<IpAddr>,
-    /// The name of the call in the audit log. Without one, the API audits refusals itself.
+    /// The name of the call in the audit log. Without one, [`authorize`] audits nothing.
     method: Option<Method>,
     /// The active delegation, if a service call is accessing keys on the user's behalf.
     pub(crate) delegation: Option<Arc<Delegation>>,
@@ -142,13 +143,38 @@ pub fn authorize_caller(
     method: Option<&str>,
     action: Action<'_>,
 ) -> Result<()> {
-    let Err(denial) = decide(users, who, action, ResourcePolicy::Abstains) else { return Ok(()) };
+    decide(users, who, action, ResourcePolicy::Abstains)
+        .map_err(|denial| refuse(who, from, method, action.resource(), denial))
+}
+
+/// Like [`authorize`], for an API whose resources have their own names and rules. A refusal is audited
+/// under `method` and `resource`.
+pub fn authorize_resource(
+    users: &Users,
+    method: &dyn Display,
+    resource: &[u8],
+    action: Action<'_>,
+    policy: ResourcePolicy,
+) -> Result<()> {
+    with_asker(|Asker { who, from, .. }| {
+        decide(users, who, action, policy)
+            .map_err(|denial| refuse(who, *from, Some(&method.to_string()), resource, denial))
+    })
+}
+
+/// Audits a denial if the call has a name, and returns the error for the caller.
+fn refuse(
+    who: &Who,
+    from: Option<IpAddr>,
+    method: Option<&str>,
+    resource: &[u8],
+    denial: Denial,
+) -> Error {
     let error = if denial == Denial::Anonymous { Error::Nobody } else { Error::Denied };
     if let Some(method) = method {
-        let code = format!("{:?}", error.kind());
-        audit::denied(who, from, method, action.resource(), &code, Some(denial));
+        audit::denied(who, from, method, resource, &format!("{:?}", error.kind()), Some(denial));
     }
-    Err(error)
+    error
 }
 
 /// Calls [`authorize_caller`] for the present task's caller.
@@ -223,7 +249,8 @@ impl Keyspace {
     }
 
     /// On its dedicated ports, a cell accepts any key. Storing one outside the cell's prefix needs
-    /// WRITE on the whole prefix, or every user could fill the cell's quota.
+    /// WRITE on the whole prefix, or every user could fill the cell's quota. Leases count
+    /// against the quota too, and need WRITE on some key of the prefix.
     fn permit_cell(&self, users: &Users, command: &Command) -> Result<()> {
         if self.has_users() {
             return Ok(());
@@ -234,6 +261,9 @@ impl Keyspace {
         let is_outside = match command {
             Command::Put(put) => !put.key.starts_with(&cell.prefix),
             Command::Txn(txn) => puts_outside(txn, &cell.prefix),
+            Command::LeaseGrant { .. } => {
+                return authorize(users, Action::AnyKey(&cell.range(), Right::Write));
+            }
             _ => false,
         };
         if is_outside {

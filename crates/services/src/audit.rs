@@ -4,12 +4,9 @@
 use crate::access::{Who, from, who};
 use crate::{Error, Result};
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use synod_coord::{Denial, JOB_RECORDS, REVOKED, is_record};
 use synod_mvcc::{CellsChange, Command, Grant, Op, Right, UsersChange};
-use synod_net::Rate;
-
-static REFUSALS: Mutex<Rate> = Mutex::new(Rate::new());
+use synod_net::audit::Entry;
 
 /// Logs a request that failed authentication or authorization. `code` is the gRPC status name.
 pub fn refused(who: &Who, address: Option<IpAddr>, method: &str, key: &[u8], code: &str) {
@@ -25,21 +22,10 @@ pub(crate) fn denied(
     code: &str,
     denial: Option<Denial>,
 ) {
-    let left_out = REFUSALS.lock().unwrap_or_else(PoisonError::into_inner).tell();
-    let Some(left_out) = left_out else { return };
-    let key = key.escape_ascii().to_string();
-    tracing::warn!(
-        target: "synod::audit",
-        event = "refused",
-        user = who.user().map(|user| &**user),
-        address = address.map(tracing::field::display),
-        method,
-        key = Some(&*key).filter(|key| !key.is_empty()),
-        code,
-        error = denial.map(tracing::field::display),
-        left_out = Some(left_out).filter(|count| *count > 0),
-        "refused a request because of who asks"
-    );
+    let (user, key) = (who.user().map(|user| &**user), key.escape_ascii().to_string());
+    let key = Some(key.as_str()).filter(|key| !key.is_empty());
+    let reason = denial.map(|denial| denial.to_string());
+    Entry { user, address, method, key, code }.refused(reason.as_deref());
 }
 
 /// Logs a successful login.
@@ -138,16 +124,8 @@ pub(crate) fn changed<T, E: Clone + Into<Error>>(method: &str, key: &str, done: 
         Ok(_) => "OK".to_owned(),
         Err(why) => format!("{:?}", why.clone().into().kind()),
     };
-    tracing::info!(
-        target: "synod::audit",
-        event = "changed",
-        user = who.user().map(|user| &**user),
-        address = address.map(tracing::field::display),
-        method,
-        key,
-        code,
-        "changed who may do what, or takes part"
-    );
+    let user = who.user().map(|user| &**user);
+    Entry { user, address, method, key: Some(key), code: &code }.changed();
 }
 
 #[cfg(test)]

@@ -6,12 +6,13 @@
 //! **Permissions**: access to a path requires the same access to the placeholder key
 //! `synod/zookeeper/PATH`.
 
-use crate::access::{Action, ResourcePolicy, allows};
+use crate::access::{Action, ResourcePolicy, allows, authorize_resource};
 use crate::delegation::Needs;
 use crate::lease::{grant, patience, random_id, renew_together, revoke};
 use crate::{Error, Keyspace, Kind, Result, unix_ms};
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 use synod_coord::prefix_range;
@@ -70,15 +71,6 @@ fn descendants(path: &[u8]) -> KeyRange {
     prefix_range(&[RIGHTS.as_bytes(), path, b"/"].concat())
 }
 
-fn roles_allow(cell: &Keyspace, need: impl FnOnce() -> (KeyRange, Right)) -> bool {
-    let users = cell.users();
-    if !users.enabled {
-        return true;
-    }
-    let (range, right) = need();
-    allows(&users, Action::Keys(&range, right), ResourcePolicy::Abstains)
-}
-
 /// Returns whether the caller may read a znode. Its ACL can only narrow what roles allow.
 pub fn may_read(cell: &Keyspace, path: &[u8], acl_allows: bool) -> bool {
     let policy = if acl_allows { ResourcePolicy::Abstains } else { ResourcePolicy::Denies };
@@ -86,14 +78,34 @@ pub fn may_read(cell: &Keyspace, path: &[u8], acl_allows: bool) -> bool {
     allows(&cell.users(), Action::Keys(&range, right), policy)
 }
 
-/// Returns whether the caller's current roles grant this right on a znode.
-pub fn may(cell: &Keyspace, path: &[u8], right: Right) -> bool {
-    roles_allow(cell, || to_use(path, right))
-}
-
 /// Returns whether the caller's current roles let it read every descendant of a znode.
 pub fn may_read_below(cell: &Keyspace, path: &[u8]) -> bool {
-    roles_allow(cell, || (descendants(path), Right::Read))
+    allows(&cell.users(), Action::Keys(&descendants(path), Right::Read), ResourcePolicy::Abstains)
+}
+
+/// Refuses and audits an operation on a znode that the caller's roles do not allow, or that `acl`
+/// denies.
+pub fn authorize(
+    cell: &Keyspace,
+    method: &dyn Display,
+    path: &[u8],
+    right: Right,
+    acl: ResourcePolicy,
+) -> Result<()> {
+    let users = cell.users();
+    // Every read comes here, so build no key unless something can refuse.
+    if !users.enabled && acl != ResourcePolicy::Denies {
+        return Ok(());
+    }
+    let (range, right) = to_use(path, right);
+    authorize_resource(&users, method, path, Action::Keys(&range, right), acl)
+}
+
+/// Refuses and audits an operation unless the caller's roles let it read every descendant of a znode.
+pub fn authorize_below(cell: &Keyspace, method: &dyn Display, path: &[u8]) -> Result<()> {
+    let range = descendants(path);
+    let action = Action::Keys(&range, Right::Read);
+    authorize_resource(&cell.users(), method, path, action, ResourcePolicy::Abstains)
 }
 
 /// Encodes a session's record: its timeout and the hash of its password.
@@ -397,6 +409,6 @@ impl Tree {
         let keys = self.published.lease(session.id)?.map(|lease| lease.keys).unwrap_or_default();
         let nodes = keys.iter().filter_map(|key| znode_of_key(key));
         let paths = nodes.map(|(parent, name)| join_path(parent, name));
-        Ok(paths.filter(|path| may(&self.cell, path, Right::Read)).collect())
+        Ok(paths.filter(|path| may_read(&self.cell, path, true)).collect())
     }
 }

@@ -87,11 +87,11 @@ fn unset(call: &Call, what: &str, code: &'static str) -> Refused {
 }
 
 fn knows(hub: &Hub) -> impl Fn(&str) -> bool + '_ {
-    |name| hub.keys.rights(name, "").is_some()
+    |name| hub.keys.user_number(name).is_some()
 }
 
 fn number_of(hub: &Hub, user: &str) -> Option<u64> {
-    hub.keys.rights(user, "").map(|rights| rights.number)
+    hub.keys.user_number(user)
 }
 
 /// Binds each grant to the current user of that name.

@@ -3,12 +3,13 @@
 use super::tests::{by, with_ann};
 use crate::keyspace::Change;
 use crate::test_nodes::Nodes;
-use crate::{Access, Rights, presign, time};
+use crate::test_nodes::Rights;
+use crate::{Access, presign, time};
 use serde_json::{Value, json};
 
 const NONE: &[(&str, &str)] = &[];
 const PUBLIC: &[(&str, &str)] = &[("x-amz-acl", "public-read")];
-const WRITER: Rights = Rights { number: 5, read: true, write: true, all: false };
+const WRITER: Rights = Rights { number: 5, read: true, write: true };
 
 fn statement(effect: &str, who: &str, actions: &[&str]) -> Value {
     json!({"Effect": effect, "Principal": {"AWS": who}, "Action": actions, "Resource": "arn:aws:s3:::b/*"})

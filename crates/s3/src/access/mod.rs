@@ -130,7 +130,7 @@ impl Access {
         let revision = pair.as_ref().map_or(0, |pair| pair.revision);
         let rules: Option<Rules> = pair.map(|pair| keys::decode(&pair)).transpose()?;
         let rules = rules.unwrap_or_default();
-        let exists = |name: &str| hub.keys.rights(name, "").is_some();
+        let exists = |name: &str| hub.keys.user_number(name).is_some();
         let policy = match &rules.policy {
             Some(text) => Policy::load(bucket, text, rules.policy_number, exists),
             None => Ok(Policy::default()),

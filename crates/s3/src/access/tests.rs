@@ -1,6 +1,7 @@
+use crate::Access;
 use crate::query::encode;
+use crate::test_nodes::Rights;
 use crate::test_nodes::{Nodes, inner};
-use crate::{Access, Rights};
 
 const OPEN: &str = r#"{"Version":"2012-10-17","Statement":[{"Sid":"Everybody","Effect":"Allow",
     "Principal":"*","Action":["s3:GetObject"],"Resource":["arn:aws:s3:::b/shown/*"]}]}"#;
@@ -282,7 +283,7 @@ async fn a_bucket_is_made_with_its_rules_and_tags() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_denied_object_is_neither_described_nor_compared() {
     let (mut nodes, ann) = with_ann().await;
-    let both = Rights { number: 5, read: true, write: true, ..Rights::default() };
+    let both = Rights { number: 5, read: true, write: true };
     nodes.keys.allow("ann", "b", Some(both));
     for path in ["/b/open", "/b/hidden"] {
         nodes.put(path, b"data").await;

@@ -191,7 +191,7 @@ async fn only_those_push_and_pull_who_may_use_the_bucket() {
     assert!(status == 401 && words.contains("UNAUTHORIZED"), "{words}");
     assert!(headers["www-authenticate"].to_str().is_ok_and(|how| how.starts_with("Basic ")));
     let layer = docker.push("shop", "layer").await;
-    let read = crate::Rights { number: 5, read: true, ..crate::Rights::default() };
+    let read = crate::test_nodes::Rights { number: 5, read: true, write: false };
     docker.0.keys.allow("ann", super::BUCKET, Some(read));
     docker.0.keys.allow("bob", "other", Some(read));
     let (mut ways, blob) = (Vec::new(), format!("/v2/shop/blobs/{layer}"));

@@ -1,0 +1,57 @@
+//! Writes the audit log's entries for refusals and for changes of access. They are here, below every
+//! API, so that all APIs share one format and one rate limit.
+
+use crate::Rate;
+use std::net::IpAddr;
+use std::sync::{Mutex, PoisonError};
+
+static REFUSALS: Mutex<Rate> = Mutex::new(Rate::new());
+
+/// A request, as the audit log describes it.
+#[derive(Clone, Copy)]
+pub struct Entry<'a> {
+    /// The name of the user, if the request names one.
+    pub user: Option<&'a str>,
+    /// The client's address.
+    pub address: Option<IpAddr>,
+    /// The operation.
+    pub method: &'a str,
+    /// The resource, if the request names one.
+    pub key: Option<&'a str>,
+    /// The API's name for the result.
+    pub code: &'a str,
+}
+
+impl Entry<'_> {
+    /// Logs that the request failed authentication or authorization.
+    pub fn refused(self, reason: Option<&str>) {
+        let left_out = REFUSALS.lock().unwrap_or_else(PoisonError::into_inner).tell();
+        let Some(left_out) = left_out else { return };
+        tracing::warn!(
+            target: "synod::audit",
+            event = "refused",
+            user = self.user,
+            address = self.address.map(tracing::field::display),
+            method = self.method,
+            key = self.key,
+            code = self.code,
+            error = reason,
+            left_out = Some(left_out).filter(|count| *count > 0),
+            "refused a request because of who asks"
+        );
+    }
+
+    /// Logs a change to users, roles, secrets, members or cells.
+    pub fn changed(self) {
+        tracing::info!(
+            target: "synod::audit",
+            event = "changed",
+            user = self.user,
+            address = self.address.map(tracing::field::display),
+            method = self.method,
+            key = self.key,
+            code = self.code,
+            "changed who may do what, or takes part"
+        );
+    }
+}
