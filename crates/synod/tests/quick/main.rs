@@ -9,6 +9,7 @@ mod manual;
 mod matrix;
 mod moves;
 mod mutations;
+mod node;
 mod object_keys;
 mod older;
 mod pages;

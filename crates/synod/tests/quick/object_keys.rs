@@ -1,48 +1,24 @@
 //! S3 credentials in a cluster with users: who can read them, rotation, and reserved keys.
 
-use crate::common::{etcdctl, free_ports, output};
+use crate::common::{etcdctl, output};
+use crate::node::{Node, Site, key_pair};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
 use synod_testkit::wait_until;
 
 const ACCESS: &str = "synod/s3/access";
 const SECRET: &str = "synod/s3/secret";
 const PLANTED: &str = "planted-secret-key";
 
-/// One node. Each user's password is their name.
-struct Node {
-    child: Child,
-    dir: tempfile::TempDir,
-    endpoint: String,
-    objects: String,
-}
+/// A node without TLS. Each user's password is their name.
+struct PasswordNode(Node);
 
-impl Drop for Node {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        if std::thread::panicking() {
-            eprintln!("{}", self.log());
-        }
-    }
-}
-
-impl Node {
+impl PasswordNode {
     /// Starts a node with `root`, and with `ann`, who may read all keys.
-    fn start() -> Node {
-        let (dir, ports) = (tempfile::tempdir().expect("a folder"), free_ports(3));
-        let [endpoint, peer, objects] = [0, 1, 2].map(|n| format!("http://127.0.0.1:{}", ports[n]));
-        let child = Command::new(env!("CARGO_BIN_EXE_synod"))
-            .current_dir(dir.path())
-            .args(["server", "--listen-http-urls", "", "--listen-client-urls", &endpoint])
-            .args(["--listen-peer-urls", &peer, "--listen-s3-urls", &objects])
-            .stdin(Stdio::null())
-            .stderr(std::fs::File::create(dir.path().join("log")).expect("a log"))
-            .spawn();
-        let node = Node { child: child.expect("it starts"), dir, endpoint, objects };
-        wait_until("objects are served", || node.log().contains("ready to serve objects"));
+    fn start() -> PasswordNode {
+        let node = PasswordNode(Site::create().start("data", None, &["s3"]));
+        node.0.wait_for_log("ready to serve objects");
         for line in [
             "user add root:root",
             "user add ann:ann",
@@ -57,13 +33,9 @@ impl Node {
         node
     }
 
-    fn log(&self) -> String {
-        std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
-    }
-
     fn run(&self, program: &Path, user: &str, line: &str) -> (bool, String, String) {
         let login = format!("{user}:{user}");
-        let words = line.split(' ').chain(["--endpoints", &self.endpoint, "--user", &login]);
+        let words = line.split(' ').chain(["--endpoints", &self.0.url, "--user", &login]);
         output(program, &words.collect::<Vec<_>>())
     }
 
@@ -78,22 +50,19 @@ impl Node {
 
     /// Runs `object key`, and returns `ACCESS:SECRET`.
     fn pair(&self, user: &str, more: &str) -> String {
-        let out = self.synod(user, &format!("object key --output json{more}")).expect("a pair");
-        let pair: Value = serde_json::from_str(&out).expect("JSON");
-        let field = |name: &str| pair[name].as_str().expect("a field").to_owned();
-        format!("{}:{}", field("access_key"), field("secret_key"))
+        key_pair(&self.synod(user, &format!("object key --output json{more}")).expect("a pair"))
     }
 
     /// Calls the JSON gateway, and returns what has arrived after at most `seconds`.
     fn json(&self, user: &str, path: &str, request: &Value, seconds: &str) -> String {
-        let (login, url) = (format!("{user}:{user}"), format!("{}/v3/{path}", self.endpoint));
+        let (login, url) = (format!("{user}:{user}"), format!("{}/v3/{path}", self.0.url));
         let args = ["-sN", "-m", seconds, "-u", &login, "-d", &request.to_string(), &url];
         output(Path::new("curl"), &args).1
     }
 
     /// Returns the status of an S3 request.
     fn s3(&self, pair: &str, method: &str, path: &str, header: &str) -> String {
-        let url = format!("{}{path}", self.objects);
+        let url = format!("{}{path}", self.0.s3_url);
         let signed = ["--aws-sigv4", "aws:amz:us-east-1:s3", "-u", pair, "-X", method, &url];
         let headers = ["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", "-H", header];
         let status = ["-s", "-o", "/dev/null", "-w", "%{http_code}"];
@@ -109,7 +78,7 @@ fn base64(text: &str) -> String {
 
 #[test]
 fn no_read_path_discloses_the_secrets() {
-    let node = Node::start();
+    let node = PasswordNode::start();
     let put = format!(r#"put {ACCESS} {{"access_key":"ME","secret_key":"{PLANTED}"}}"#);
     node.synod("root", &put).expect("root may write the pair");
     assert_eq!(node.pair("root", ""), format!("ME:{PLANTED}"));
@@ -162,7 +131,7 @@ fn no_read_path_discloses_the_secrets() {
 
 #[test]
 fn users_get_only_their_own_pair_until_it_is_rotated() {
-    let node = Node::start();
+    let node = PasswordNode::start();
     let (cluster, ann) = (node.pair("root", ""), node.pair("ann", ""));
     assert!(ann.starts_with("user-ann:"), "{ann}");
     assert_eq!([node.pair("ann", " ann"), node.pair("root", " ann")], [ann.clone(), ann.clone()]);
@@ -174,7 +143,7 @@ fn users_get_only_their_own_pair_until_it_is_rotated() {
     assert_eq!(node.s3(&ann, "GET", "/photos", PLAIN), "200");
     assert_eq!(node.s3(&ann, "PUT", "/photos/cat", PLAIN), "403");
     let is_logged = |words: [&str; 3]| {
-        let log = node.log();
+        let log = node.0.log();
         log.lines().any(|line| words.iter().all(|word| line.contains(word)))
     };
     wait_until("an audit entry", || is_logged(["synod::audit", "user=\"ann\"", "/photos/cat"]));
@@ -196,7 +165,7 @@ fn users_get_only_their_own_pair_until_it_is_rotated() {
 
 #[test]
 fn a_grant_outlives_a_new_password_but_not_its_user() {
-    let node = Node::start();
+    let node = PasswordNode::start();
     let root = |line: &str| assert!(node.etcdctl("root", line).0, "{line}");
     let cluster = node.pair("root", "");
     assert_eq!(node.s3(&cluster, "PUT", "/photos", PLAIN), "200");

@@ -5,20 +5,22 @@ use crate::common::{etcdctl, free_ports, output};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use synod_testkit::{Process, scaled};
+use synod_testkit::{Process, scaled, wait_until};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Users who have only this right; the password of each is his name.
-const ENOUGH: [(&str, &str, &[&str]); 5] = [
+const ENOUGH: [(&str, &str, &[&str]); 6] = [
     ("few", "readwrite", &["app/", "--prefix"]),
     ("metrics", "read", &["synod/api/metrics"]),
     ("series", "read", &["synod/api/series"]),
     ("push", "write", &["synod/api/series"]),
+    ("znodes", "read", &["synod/zookeeper/", "--prefix"]),
     ("jobs", "readwrite", &["synod/job/", "--prefix"]),
 ];
 
-/// Method, page, and the user with just enough; "" is nobody.
+/// Method, page, and the user with just enough; "" is nobody, and "*" is any user. A route without a
+/// row fails `every_route_has_a_row`.
 pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/version", ""),
     ("GET", "/health", ""),
@@ -29,7 +31,11 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/console", ""),
     ("GET", "/", ""),
     ("GET", "/synod/job/verify?task=a.0.1", ""),
+    ("GET", "/synod/objects/key", "*"),
+    ("GET", "/synod/secrets", "*"),
+    ("GET", "/synod/zookeeper", "znodes"),
     ("GET", "/metrics", "metrics"),
+    ("GET", "/synod/objects", "metrics"),
     ("GET", "/synod/cell", "metrics"),
     ("GET", "/synod/events", "metrics"),
     ("GET", "/synod/leadership", "metrics"),
@@ -50,6 +56,21 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/api/v1/rules", "series"),
     ("GET", "/api/v1/alerts", "series"),
     ("GET", "/api/v1/status/config", "series"),
+    ("GET", "/api/v1/series", "series"),
+    ("GET", "/api/v1/metadata", "series"),
+    ("GET", "/api/v1/query_exemplars", "series"),
+    ("GET", "/api/v1/metrics", "series"),
+    ("GET", "/api/v1/labels", "series"),
+    ("GET", "/api/v1/targets/metadata", "series"),
+    ("GET", "/api/v1/scrape_pools", "series"),
+    ("GET", "/api/v1/format_query", "series"),
+    ("GET", "/api/v1/parse_query", "series"),
+    ("GET", "/api/v1/alertmanagers", "series"),
+    ("GET", "/api/v1/status", "series"),
+    ("GET", "/api/v1/status/buildinfo", "series"),
+    ("GET", "/api/v1/status/runtimeinfo", "series"),
+    ("GET", "/api/v1/status/flags", "series"),
+    ("GET", "/api/v1/status/tsdb", "series"),
     ("POST", "/api/v1/write", "push"),
     ("POST", "/api/v1/otlp/v1/metrics", "push"),
     ("PUT", "/metrics/job/a", "push"),
@@ -99,6 +120,63 @@ fn ask(address: &str, user: &str) -> Vec<u16> {
     told.lines().map(|code| code.parse().expect("a status")).collect()
 }
 
+/// The sources of the APIs that dispatch on the path below their route.
+const DISPATCHERS: [&str; 2] = [
+    include_str!("../../../door-etcd/src/pages.rs"),
+    include_str!("../../../door-prom/src/api.rs"),
+];
+
+fn paths_with_rows() -> impl Iterator<Item = &'static str> {
+    PAGES.iter().filter_map(|(_, page, _)| page.split('?').next())
+}
+
+/// Returns the prefixes in the router's table of a node with all APIs.
+fn routes() -> Vec<String> {
+    let (dir, ports) = (tempfile::tempdir().expect("a folder"), free_ports(2));
+    let [client, peer] = [0, 1].map(|n| format!("http://127.0.0.1:{}", ports[n]));
+    let listen = ["--listen-client-urls", &client, "--listen-peer-urls", &peer];
+    let node = ["server", "--data-dir", "data", "--listen-http-urls", "", "--jobs"];
+    let logs = ["--log-format", "json", "--log-level", "debug"];
+    let _node = spawn(dir.path(), &[&node[..], &listen, &logs].concat());
+    let mut log = String::new();
+    wait_until("the node is ready", || {
+        log = std::fs::read_to_string(dir.path().join("server.log")).unwrap_or_default();
+        log.contains("ready to serve client requests")
+    });
+    let prefix = |line: &str| {
+        let entry: serde_json::Value = serde_json::from_str(line).expect(line);
+        entry["fields"]["api"].as_str().expect(line).to_owned()
+    };
+    log.lines().filter(|line| line.contains("added a route")).map(prefix).collect()
+}
+
+#[test]
+fn every_route_has_a_row() {
+    let routes = routes();
+    assert!(routes.iter().any(|prefix| prefix == "/synod/jobs"), "{routes:?}");
+    let route_of = |path: &str| {
+        let folder = format!("{path}/");
+        let is_above =
+            |prefix: &&String| folder.starts_with(&format!("{}/", prefix.trim_end_matches('/')));
+        routes.iter().filter(is_above).max_by_key(|prefix| prefix.len())
+    };
+    for prefix in &routes {
+        assert!(
+            paths_with_rows().any(|path| route_of(path) == Some(prefix)),
+            "{prefix} has no row"
+        );
+    }
+    for source in DISPATCHERS {
+        let lines = source.lines().map(str::trim).filter(|line| line.starts_with("\"/"));
+        let patterns = lines.filter_map(|line| Some(line.split_once(" =>")?.0));
+        let paths: Vec<&str> = patterns.flat_map(|one| one.split('"').skip(1).step_by(2)).collect();
+        assert!(!paths.is_empty(), "the match on the path has moved");
+        for path in paths {
+            assert!(paths_with_rows().any(|row| row == path), "{path} has no row");
+        }
+    }
+}
+
 #[test]
 fn every_page_asks_who_wants_it() {
     let (dir, ports) = (tempfile::tempdir().expect("a folder"), free_ports(3));
@@ -127,7 +205,8 @@ fn every_page_asks_who_wants_it() {
         let told = ask(&address, user);
         assert_eq!(told.len(), PAGES.len());
         for ((method, page, enough), code) in PAGES.iter().zip(told) {
-            let may = ["", user].contains(enough) || user == "root";
+            let may =
+                ["", user].contains(enough) || user == "root" || *enough == "*" && !user.is_empty();
             let refused = if user.is_empty() { 401 } else { 403 };
             assert_eq!(code != refused, may, "{method} {page} as {user:?}: {code}");
             assert!(may || code == refused, "{method} {page} as {user:?}: {code}");

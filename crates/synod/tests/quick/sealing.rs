@@ -1,109 +1,58 @@
 //! Sealed secrets on a node with a cluster file: where they must not appear, rotation, and restores.
 
-use crate::common::free_ports;
+use crate::node::{Node, Site, key_pair};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::ops::Deref;
+use std::path::Path;
+use std::process::Command;
 use synod_testkit::wait_until;
 
-const SYNOD: &str = env!("CARGO_BIN_EXE_synod");
 const S3_KEY: &str = "Zq7vK2xW9mTb4RcYh8LdN3pF";
 const FIRST: &str = "u5GjE1sA6oXk0BwQy7HtC9iM";
 const SECOND: &str = "r3DnV8fJ2lPz6UeS4aKg1OxT";
 /// The contents of an ordinary file. A scan that misses them proves nothing.
 const CONTROL: &str = "b9YhI4cL7qWm2NvR5tGs8EzA";
 
-/// Runs a program in `dir`, and returns its output, or its error output if it fails.
-fn run(dir: &Path, program: &str, args: &[&str]) -> Result<String, String> {
-    let out = Command::new(program).current_dir(dir).args(args).stdin(Stdio::null()).output();
-    let out = out.expect("it runs");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
-    if out.status.success() { Ok(text(&out.stdout)) } else { Err(text(&out.stderr)) }
-}
+/// A node with the calls that use its secrets.
+struct SealedNode(Node);
 
-struct Node {
-    child: Child,
-    dir: PathBuf,
-    log: PathBuf,
-    cluster_file: &'static str,
-    endpoint: String,
-    objects: String,
-}
+impl Deref for SealedNode {
+    type Target = Node;
 
-impl Drop for Node {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        if std::thread::panicking() {
-            eprintln!("{}", std::fs::read_to_string(&self.log).unwrap_or_default());
-        }
+    fn deref(&self) -> &Node {
+        &self.0
     }
 }
 
-impl Node {
+impl SealedNode {
     /// Starts a node on the data directory `data`. If that is new, it is restored from `backup.db`,
     /// if there is one.
-    fn start(dir: &Path, ports: &[u16], data: &str, cluster_file: &'static str) -> Node {
-        let [endpoint, peer, objects] =
-            [0, 1, 2].map(|n| format!("https://127.0.0.1:{}", ports[n]));
-        let members = format!("default={peer}");
-        let member = ["--data-dir", data, "--initial-cluster", members.as_str()];
-        if dir.join("backup.db").exists() && !dir.join(data).exists() {
-            let restore = [["snapshot", "restore", "backup.db"].as_slice(), member.as_slice()];
-            run(dir, SYNOD, &restore.concat()).expect("a restore needs no key");
+    fn start(site: &Site, data: &str, cluster_file: &'static str) -> SealedNode {
+        if site.dir().join("backup.db").exists() && !site.dir().join(data).exists() {
+            let members = site.members("https");
+            let line =
+                format!("snapshot restore backup.db --data-dir {data} --initial-cluster {members}");
+            site.synod(&line, &[]).expect("a restore needs no key");
         }
-        let log = dir.join(format!("{data}.log"));
-        let child = Command::new(SYNOD)
-            .current_dir(dir)
-            .args(["server", "--cluster-file", cluster_file, "--bcrypt-cost", "4"])
-            .args(member)
-            .args(["--listen-http-urls", "", "--listen-client-urls", &endpoint])
-            .args(["--listen-peer-urls", &peer, "--listen-s3-urls", &objects])
-            .stdin(Stdio::null())
-            .stderr(std::fs::File::create(&log).expect("a log"))
-            .spawn()
-            .expect("it starts");
-        let node = Node { child, dir: dir.to_owned(), log, cluster_file, endpoint, objects };
-        node.wait_for_log("ready to serve client requests");
-        node.ok(&format!("certificate root --cluster-file {cluster_file}"));
-        node
-    }
-
-    fn wait_for_log(&self, words: &str) {
-        wait_until(words, || {
-            std::fs::read_to_string(&self.log).is_ok_and(|log| log.contains(words))
-        });
-    }
-
-    fn synod(&self, line: &str) -> Result<String, String> {
-        let mut args: Vec<&str> = line.split(' ').collect();
-        if args[0] != "certificate" {
-            args.extend([
-                "--endpoints",
-                self.endpoint.as_str(),
-                "--cluster-file",
-                self.cluster_file,
-            ]);
-        }
-        run(&self.dir, SYNOD, &args)
-    }
-
-    fn ok(&self, line: &str) -> String {
-        self.synod(line).unwrap_or_else(|why| panic!("{line}: {why}"))
+        let node = site.start(data, Some(cluster_file), &["s3"]);
+        node.admin("certificate root");
+        SealedNode(node)
     }
 
     /// Runs curl, and returns what it has received, also if its time ran out.
-    fn curl(&self, args: &[&str]) -> String {
+    fn fetch(&self, args: &[&str]) -> String {
         let mut curl = Command::new("curl");
-        curl.current_dir(&self.dir).args(["-sN", "-m", "60", "--cacert", "ca.pem"]).args(args);
+        curl.current_dir(self.site.dir())
+            .args(["-sN", "-m", "60", "--cacert", "ca.pem"])
+            .args(args);
         String::from_utf8_lossy(&curl.output().expect("curl runs").stdout).into_owned()
     }
 
     /// Calls the JSON gateway as root.
     fn gateway(&self, path: &str, request: &Value, seconds: &str) -> String {
-        let (url, body) = (format!("{}/v3/{path}", self.endpoint), request.to_string());
-        self.curl(&["--cert", "root.pem", "--key", "root.key", "-m", seconds, "-d", &body, &url])
+        let (url, body) = (format!("{}/v3/{path}", self.url), request.to_string());
+        self.fetch(&["--cert", "root.pem", "--key", "root.key", "-m", seconds, "-d", &body, &url])
     }
 
     fn log_in(&self) -> String {
@@ -118,20 +67,17 @@ impl Node {
 
     fn accepts_token(&self, token: &str) -> bool {
         let header = format!("Authorization: {token}");
-        self.curl(&["-H", &header, &format!("{}/synod/secrets", self.endpoint)]) == "sealed\n"
+        self.fetch(&["-H", &header, &format!("{}/synod/secrets", self.url)]) == "sealed\n"
     }
 
     /// Returns the cluster's pair as `ACCESS:SECRET`.
     fn pair(&self) -> String {
-        let pair: Value = serde_json::from_str(&self.ok("object key --output json")).expect("JSON");
-        let field = |name: &str| pair[name].as_str().expect("a field").to_owned();
-        format!("{}:{}", field("access_key"), field("secret_key"))
+        key_pair(&self.admin("object key --output json"))
     }
 
     fn accepts_pair(&self, pair: &str) -> bool {
-        let (url, header) =
-            (format!("{}/", self.objects), "x-amz-content-sha256: UNSIGNED-PAYLOAD");
-        self.curl(&["--aws-sigv4", "aws:amz:us-east-1:s3", "-u", pair, "-H", header, &url])
+        let (url, header) = (format!("{}/", self.s3_url), "x-amz-content-sha256: UNSIGNED-PAYLOAD");
+        self.fetch(&["--aws-sigv4", "aws:amz:us-east-1:s3", "-u", pair, "-H", header, &url])
             .contains("ListAllMyBucketsResult")
     }
 }
@@ -169,30 +115,31 @@ fn assert_sealed(place: &str, bytes: &[u8], secrets: &[&str]) {
 }
 
 /// Plants secrets, rotates, saves `backup.db`, and scans. Returns the pair and a token that are valid.
-fn plant_and_scan(dir: &Path, ports: &[u16]) -> (String, String) {
-    let node = Node::start(dir, ports, "first", "old.pem");
+fn plant_and_scan(site: &Site) -> (String, String) {
+    let dir = site.dir();
+    let node = SealedNode::start(site, "first", "old.pem");
     node.wait_for_log("ready to serve objects");
-    assert_eq!(node.ok("secrets status"), "sealed");
-    node.ok(&format!(r#"put synod/s3/access {{"access_key":"ME","secret_key":"{S3_KEY}"}}"#));
-    node.ok(&format!("file set config {CONTROL}"));
-    node.ok(&format!("file set password {FIRST} --secret"));
+    assert_eq!(node.admin("secrets status"), "sealed");
+    node.admin(&format!(r#"put synod/s3/access {{"access_key":"ME","secret_key":"{S3_KEY}"}}"#));
+    node.admin(&format!("file set config {CONTROL}"));
+    node.admin(&format!("file set password {FIRST} --secret"));
     // The file stays secret without the flag.
-    node.ok(&format!("file set password {SECOND}"));
+    node.admin(&format!("file set password {SECOND}"));
     node.gateway("auth/user/add", &json!({"name": "ann", "password": "ann"}), "60");
     let (old_pair, old_token) = (node.pair(), node.token());
     assert_eq!(old_pair, format!("ME:{S3_KEY}"));
     assert!(node.accepts_pair(&old_pair) && node.accepts_token(&old_token));
 
-    node.ok("secrets rotate");
+    node.admin("secrets rotate");
     let (pair, token) = (node.pair(), node.token());
     assert!(!node.accepts_pair(&old_pair) && !node.accepts_token(&old_token));
     assert!(node.accepts_pair(&pair) && node.accepts_token(&token));
-    assert_eq!(node.ok("file get password"), SECOND);
-    assert!(node.synod("del synod/keyring").is_err());
-    node.ok("put synod/ka before-the-keyring");
-    node.ok("put synod/kz after-the-keyring");
-    assert_eq!(node.ok("del synod/k --prefix"), "2 deleted");
-    assert_eq!(node.ok("secrets status"), "sealed");
+    assert_eq!(node.admin("file get password"), SECOND);
+    assert!(node.try_admin("del synod/keyring").is_err());
+    node.admin("put synod/ka before-the-keyring");
+    node.admin("put synod/kz after-the-keyring");
+    assert_eq!(node.admin("del synod/k --prefix"), "2 deleted");
+    assert_eq!(node.admin("secrets status"), "sealed");
 
     let secrets = [S3_KEY, FIRST, SECOND, pair.split_once(':').expect("a pair").1];
     let range = node.gateway("kv/range", &json!({"key": "AA==", "range_end": "AA=="}), "60");
@@ -204,7 +151,7 @@ fn plant_and_scan(dir: &Path, ports: &[u16]) -> (String, String) {
         holds(&events, CONTROL)
     });
     assert_sealed("a watch", events.as_bytes(), &secrets);
-    node.ok("snapshot save backup.db");
+    node.admin("snapshot save backup.db");
     drop(node);
     assert_sealed("the snapshot", &std::fs::read(dir.join("backup.db")).expect("a file"), &secrets);
     assert_sealed("the data directory", &contents(&dir.join("first")), &secrets);
@@ -215,18 +162,18 @@ fn plant_and_scan(dir: &Path, ports: &[u16]) -> (String, String) {
 
 #[test]
 fn secrets_are_sealed_and_open_only_with_the_cluster_file() {
-    let (folder, ports) = (tempfile::tempdir().expect("a folder"), free_ports(3));
-    let dir = folder.path();
+    let site = Site::create();
+    let dir = site.dir();
     for file in ["old.pem", "new.pem", "both.pem"] {
-        run(dir, SYNOD, &["cluster-file", file]).expect("a cluster file");
+        site.synod(&format!("cluster-file {file}"), &[]).expect("a cluster file");
     }
     let read = |file: &str| std::fs::read_to_string(dir.join(file)).expect("a file");
     std::fs::write(dir.join("both.pem"), read("new.pem") + &read("old.pem")).expect("a file");
-    let (pair, token) = plant_and_scan(dir, &ports);
+    let (pair, token) = plant_and_scan(&site);
 
     // A restore with the key opens everything, and a start with both files hands over to the new one.
-    let node = Node::start(dir, &ports, "restored", "both.pem");
-    assert_eq!(node.ok("file get password"), SECOND);
+    let node = SealedNode::start(&site, "restored", "both.pem");
+    assert_eq!(node.admin("file get password"), SECOND);
     let keyring = json!({"key": BASE64_STANDARD.encode("synod/keyring")});
     wait_until("the keyring is written a third time", || {
         let found: Value =
@@ -234,25 +181,25 @@ fn secrets_are_sealed_and_open_only_with_the_cluster_file() {
         found["kvs"][0]["version"] == "3"
     });
     drop(node);
-    let node = Node::start(dir, &ports, "restored", "new.pem");
-    assert_eq!(node.ok("file get password"), SECOND);
+    let node = SealedNode::start(&site, "restored", "new.pem");
+    assert_eq!(node.admin("file get password"), SECOND);
     assert!(node.accepts_pair(&pair) && node.accepts_token(&token));
     drop(node);
 
     // Without the key, the node says so and makes no new secrets.
-    let node = Node::start(dir, &ports, "keyless", "new.pem");
+    let node = SealedNode::start(&site, "keyless", "new.pem");
     node.wait_for_log("lacks the key");
-    assert_eq!(node.ok("secrets status"), "wrong-key");
-    assert_eq!(node.ok("file get config"), CONTROL);
+    assert_eq!(node.admin("secrets status"), "wrong-key");
+    assert_eq!(node.admin("file get config"), CONTROL);
     for line in ["file get password", "file set password x", "object key", "secrets rotate"] {
-        let why = node.synod(line).expect_err(line);
+        let why = node.try_admin(line).expect_err(line);
         assert!(why.contains("lacks the key"), "{line}: {why}");
     }
     assert!(node.log_in().contains("lacks the key"));
 
-    node.ok("secrets rotate --lost-key");
+    node.admin("secrets rotate --lost-key");
     assert!(node.accepts_pair(&node.pair()) && node.accepts_token(&node.token()));
-    assert!(node.synod("file get password").is_err());
-    node.ok(&format!("file set password {FIRST}"));
-    assert_eq!(node.ok("file get password"), FIRST);
+    assert!(node.try_admin("file get password").is_err());
+    node.admin(&format!("file set password {FIRST}"));
+    assert_eq!(node.admin("file get password"), FIRST);
 }

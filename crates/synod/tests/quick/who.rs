@@ -153,8 +153,6 @@ fn everything() -> Vec<Asked> {
     let json =
         synod_door_etcd::json_paths().map(|path| Asked { how: How::Json, path: path.into() });
     let mut all: Vec<Asked> = pages.chain(json).collect();
-    // Every user may ask for it, which `PAGES` cannot express.
-    all.push(Asked { how: How::Get, path: "/synod/objects/key".into() });
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../etcd-proto/proto");
     for file in std::fs::read_dir(dir).expect("the folder").flatten() {
         let text = std::fs::read_to_string(file.path()).expect("a file");

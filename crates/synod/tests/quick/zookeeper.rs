@@ -3,10 +3,9 @@
 use crate::common::http::http;
 use crate::common::zookeeper::{Client, Message, batch, create, get_data, set_data};
 use crate::common::{Cluster, free_ports};
+use crate::node::Node;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::process::{Child, Command, Output, Stdio};
-use synod_net::{Tls, TlsOptions};
 use synod_testkit::wait_until;
 
 /// One of each kind.
@@ -172,102 +171,22 @@ fn create_private(path: &str) -> Message {
     Message::request(1, 1).text(path).text("").int(1).int(31).text("auth").text("").int(0)
 }
 
-/// A node with users. `ann` may use `/app`, and `guest` has no role.
-struct SecureNode {
-    process: Child,
-    endpoint: String,
-    zookeeper: String,
-    runtime: tokio::runtime::Runtime,
-    dir: tempfile::TempDir,
-}
-
-impl Drop for SecureNode {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-        if std::thread::panicking() {
-            eprintln!("{}", self.log());
-        }
+/// Starts a node with users. `ann` may use `/app`, and `guest` has no role.
+fn secure_node() -> Node {
+    let node = Node::secure(&["zookeeper"]);
+    for user in ["ann", "guest"] {
+        node.admin(&format!("user add {user} --no-password"));
+        node.admin(&format!("certificate {user}"));
     }
-}
-
-impl SecureNode {
-    fn start() -> SecureNode {
-        let (dir, ports) = (tempfile::tempdir().expect("a folder"), free_ports(3));
-        let address = |n: usize| format!("127.0.0.1:{}", ports[n]);
-        let url = |n: usize| format!("https://{}", address(n));
-        let process = Command::new(env!("CARGO_BIN_EXE_synod"))
-            .current_dir(dir.path())
-            .args(["server", "--data-dir", "data", "--cluster-file", "cluster.pem"])
-            .args(["--listen-client-urls", &url(0), "--listen-peer-urls", &url(1)])
-            .args(["--listen-zookeeper-urls", &url(2), "--listen-http-urls", ""])
-            .stdin(Stdio::null())
-            .stderr(std::fs::File::create(dir.path().join("log")).expect("a log"))
-            .spawn()
-            .expect("the server starts");
-        let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-        let node =
-            SecureNode { process, endpoint: address(0), zookeeper: address(2), runtime, dir };
-        wait_until("the node has users", || node.run("user get root").status.success());
-        for user in ["ann", "guest"] {
-            node.admin(&format!("user add {user} --no-password"));
-            node.admin(&format!("certificate {user}"));
-        }
-        node.admin("certificate root");
-        node.admin("role add app");
-        node.admin("role grant-permission app readwrite synod/zookeeper/app --prefix");
-        node.admin("user grant-role ann app");
-        wait_until("access is checked", || {
-            let status = node.run("auth status --output json").stdout;
-            String::from_utf8_lossy(&status).contains("true")
-        });
-        node
-    }
-
-    fn run(&self, command: &str) -> Output {
-        Command::new(env!("CARGO_BIN_EXE_synod"))
-            .current_dir(self.dir.path())
-            .env("SYNOD_CLUSTER_FILE", "cluster.pem")
-            .env("SYNOD_ENDPOINTS", &self.endpoint)
-            .args(command.split(' '))
-            .output()
-            .expect("synod runs")
-    }
-
-    fn admin(&self, command: &str) {
-        let done = self.run(command);
-        assert!(done.status.success(), "{command}: {}", String::from_utf8_lossy(&done.stderr));
-    }
-
-    fn log(&self) -> String {
-        std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
-    }
-
-    /// Opens a session through a local relay that adds TLS with the user's certificate.
-    fn connect(&self, user: &str) -> Client {
-        let _context = self.runtime.enter();
-        let file = |name: &str| self.dir.path().join(name);
-        let (cert, key) = (file(&format!("{user}.pem")), file(&format!("{user}.key")));
-        let options = TlsOptions { cert, key, ca: file("ca.pem"), ..TlsOptions::default() };
-        let tls = Tls::open(options).expect("the user's certificate");
-        let relay = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-        relay.set_nonblocking(true).expect("set");
-        let address = relay.local_addr().expect("an address").to_string();
-        let relay = tokio::net::TcpListener::from_std(relay).expect("a listener");
-        let server = self.zookeeper.clone();
-        self.runtime.spawn(async move {
-            let (mut plain, _) = relay.accept().await.expect("the client");
-            let stream = tokio::net::TcpStream::connect(server).await.expect("it listens");
-            let mut secure = tls.connect("127.0.0.1", stream).await.expect("a handshake");
-            let _ = tokio::io::copy_bidirectional(&mut plain, &mut secure).await;
-        });
-        Client::with_timeout(&address, 0, &[0; 16], 40_000)
-    }
+    node.admin("role add app");
+    node.admin("role grant-permission app readwrite synod/zookeeper/app --prefix");
+    node.admin("user grant-role ann app");
+    node
 }
 
 #[test]
 fn watch_events_need_a_role_that_may_read_the_znode() {
-    let node = SecureNode::start();
+    let node = secure_node();
     let [mut root, mut ann, mut guest] = ["root", "ann", "guest"].map(|user| node.connect(user));
     for client in [&mut ann, &mut guest] {
         assert_eq!(client.call(add_watch("/", true)).0, 0);
@@ -289,7 +208,7 @@ fn watch_events_need_a_role_that_may_read_the_znode() {
 
 #[test]
 fn counting_descendants_needs_the_right_to_read_them() {
-    let node = SecureNode::start();
+    let node = secure_node();
     node.admin("role grant-permission app read synod/zookeeper/");
     let mut ann = node.connect("ann");
     let count = |path: &str| Message::request(1, 104).text(path);
@@ -412,7 +331,7 @@ fn watches_on_too_many_bytes_of_paths_end_the_connection() {
 
 #[test]
 fn open_connections_follow_their_own_user_only() {
-    let node = SecureNode::start();
+    let node = secure_node();
     node.admin("user grant-role guest root");
     let [mut root, mut ann, mut guest] = ["root", "ann", "guest"].map(|user| node.connect(user));
     assert_eq!(ann.call(create(1, "/app", 0)).0, 0);
@@ -436,18 +355,19 @@ fn open_connections_follow_their_own_user_only() {
 
 #[test]
 fn refusals_by_roles_and_acls_are_audited() {
-    let node = SecureNode::start();
+    let node = secure_node();
     let [mut root, mut ann] = ["root", "ann"].map(|user| node.connect(user));
     assert_eq!(root.call(add_auth("owner:secret")).0, 0);
     assert_eq!(root.call(create_private("/app")).0, 0);
-    for (request, operation, path) in [
-        (get_data("/other"), "getData", "/other"),
-        (get_data("/app"), "getData", "/app"),
-        (set_data("/app", "new"), "setData", "/app"),
-        (batch(14, [create(1, "/app2", 0), create(1, "/other", 0)]), "create", "/other"),
+    let (role, acl) = ("no role of the user has the right", "an ACL forbids it");
+    for (request, operation, path, reason) in [
+        (get_data("/other"), "getData", "/other", role),
+        (get_data("/app"), "getData", "/app", acl),
+        (set_data("/app", "new"), "setData", "/app", acl),
+        (batch(14, [create(1, "/app2", 0), create(1, "/other", 0)]), "create", "/other", role),
     ] {
         assert_eq!(ann.call(request).0, NO_AUTH, "{operation} {path}");
-        let parts = ["synod::audit", "\"ann\"", "ZooKeeper/", operation, path];
+        let parts = ["synod::audit", "\"ann\"", "ZooKeeper/", operation, path, reason];
         wait_until("the refusal is audited", || {
             node.log().lines().any(|line| parts.iter().all(|part| line.contains(*part)))
         });

@@ -1,7 +1,8 @@
 //! What ends when a user is deleted or a certificate is revoked.
 
 use super::base64;
-use super::node::Node;
+use super::users::{delete_users, node_with_users};
+use crate::node::Node;
 use serde_json::{Value, json};
 use std::process::{Command, Stdio};
 use synod_testkit::{Process, wait_until};
@@ -27,11 +28,11 @@ fn can_read(node: &Node, caller: &str) -> bool {
 
 #[test]
 fn a_new_user_inherits_nothing_from_a_deleted_namesake() {
-    let node = Node::start();
+    let node = node_with_users();
     let opened = node.call("recreated", "/synod/v1/session/open", &json!({"ttl_s": 600})).json();
     let session = json!({"session": opened["session"]});
     let _watch = watch(&node, "recreated");
-    node.delete_users();
+    delete_users(&node);
     wait_until("the watch ends", || node.read("watch").contains("permission denied"));
     assert!(!can_read(&node, "recreated"));
 
@@ -45,7 +46,7 @@ fn a_new_user_inherits_nothing_from_a_deleted_namesake() {
 
 #[test]
 fn a_revocation_ends_open_connections_of_that_certificate() {
-    let node = Node::start();
+    let node = node_with_users();
     let (_watch, mut zookeeper) = (watch(&node, "owner"), node.connect("owner"));
     let parse = |line: String| serde_json::from_str::<Value>(&line).expect("JSON");
     let revoked = parse(node.admin("certificate revoke owner.pem --output json"));
@@ -59,17 +60,17 @@ fn a_revocation_ends_open_connections_of_that_certificate() {
     node.admin("certificate owner");
     assert!(can_read(&node, "owner"));
     for words in ["CertificateRevoke", "the certificate is revoked"] {
-        wait_until(words, || node.read("log").contains(words));
+        wait_until(words, || node.log().contains(words));
     }
 }
 
 #[test]
 fn a_refusal_is_audited_once_and_so_is_a_snapshot() {
-    let node = Node::start();
+    let node = node_with_users();
     assert!(!can_read(&node, "other"));
     node.admin("snapshot save saved.db");
-    wait_until("the snapshot is audited", || node.read("log").contains("event=\"snapshot\""));
-    let log = node.read("log");
+    wait_until("the snapshot is audited", || node.log().contains("event=\"snapshot\""));
+    let log = node.log();
     let parts = ["synod::audit", "\"refused\"", "\"other\"", "team/key"];
     let entries = log.lines().filter(|line| parts.iter().all(|part| line.contains(part)));
     assert_eq!(entries.count(), 1);

@@ -1,14 +1,15 @@
 //! Operations on one team's keys, objects, images and znodes, by every kind of caller. `who.rs` has
 //! the first check of each gRPC method and page, before a resource is known.
 
+mod gateway;
 mod identity;
-mod node;
 mod objects;
+mod users;
 mod znodes;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use node::Node;
 use serde_json::json;
+use users::node_with_users;
 
 /// The user `owner` may read and write the team's resources, and `reader` may read them. `other` has
 /// the same rights on another team's. `removed` and `recreated` had the owner's role, and use the
@@ -22,6 +23,10 @@ const CALLERS: [&str; 8] =
 enum Effect {
     Reads,
     Writes,
+    /// Touches no resource of the team. Every user may do it.
+    AnyUser,
+    /// Needs the role `root`, or a resource that only root has.
+    RootOnly,
 }
 
 impl Effect {
@@ -30,7 +35,12 @@ impl Effect {
     }
 
     fn is_allowed(self, caller: &str) -> bool {
-        matches!(caller, "owner" | "root") || caller == "reader" && self == Effect::Reads
+        match self {
+            Effect::Reads => matches!(caller, "reader" | "owner" | "root"),
+            Effect::Writes => matches!(caller, "owner" | "root"),
+            Effect::AnyUser => !matches!(caller, "anonymous" | "removed" | "recreated"),
+            Effect::RootOnly => caller == "root",
+        }
     }
 }
 
@@ -39,41 +49,8 @@ fn base64(text: &str) -> String {
 }
 
 #[test]
-fn keys_locks_and_files_follow_roles() {
-    let node = Node::start();
-    node.delete_users();
-    let key = base64("team/key");
-    let (get, put) = (json!({"key": key}), json!({"key": key, "value": base64("new")}));
-    let rows = [
-        ("/v3/kv/range", get.clone(), Effect::Reads),
-        ("/v3/kv/txn", json!({"success": [{"request_range": get}]}), Effect::Reads),
-        ("/synod/v1/lock/describe", json!({"name": key}), Effect::Reads),
-        ("/synod/v1/file/set", json!({"path": "team/file", "parents": true}), Effect::Writes),
-        ("/synod/v1/file/get", json!({"path": "team/file"}), Effect::Reads),
-        ("/synod/v1/file/delete", json!({"path": "team/file"}), Effect::Writes),
-        ("/v3/kv/put", put.clone(), Effect::Writes),
-        ("/v3/kv/txn", json!({"failure": [{"request_put": put}]}), Effect::Writes),
-        ("/v3/kv/deleterange", get, Effect::Writes),
-    ];
-    node.admin("put team/key old");
-    for caller in CALLERS {
-        if caller == "owner" {
-            assert!(node.admin("get team/key").contains("old"), "a refused write took effect");
-        }
-        for (path, request, effect) in &rows {
-            let answer = node.call(caller, path, request);
-            assert_eq!(
-                !answer.is_refused(),
-                effect.is_allowed(caller),
-                "{caller} {path}: {answer:?}"
-            );
-        }
-    }
-}
-
-#[test]
 fn a_cell_stores_foreign_keys_only_for_users_of_its_prefix() {
-    let node = Node::start();
+    let node = node_with_users();
     node.admin("cell create team --prefix team/");
     node.admin("role grant-permission owner readwrite shared");
     let url = format!("{}/v3/kv/put", node.url);
@@ -84,4 +61,22 @@ fn a_cell_stores_foreign_keys_only_for_users_of_its_prefix() {
     synod_testkit::wait_until("the cell serves", || put("owner", "shared").status == 200);
     let answer = put("other", "other/key");
     assert!(answer.is_refused(), "{answer:?}");
+}
+
+#[test]
+fn a_cell_grants_leases_only_to_users_who_may_write_in_it() {
+    let node = node_with_users();
+    node.admin("cell create team --prefix team/");
+    node.admin("role add part");
+    node.admin("role grant-permission part write team/one");
+    let url = format!("{}/v3/lease/grant", node.url);
+    let grant =
+        |caller: &str| node.curl(caller, &["-H", "synod-cell: team", "-d", r#"{"TTL":60}"#, &url]);
+    synod_testkit::wait_until("the cell serves", || grant("owner").status == 200);
+    for caller in ["norole", "other", "reader"] {
+        let answer = grant(caller);
+        assert!(answer.is_refused(), "{caller}: {answer:?}");
+    }
+    node.admin("user grant-role norole part");
+    assert_eq!(grant("norole").status, 200);
 }

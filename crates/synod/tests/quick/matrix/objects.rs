@@ -1,27 +1,35 @@
 //! S3 and the image registry. The operations are read from their routers' source.
 
-use super::node::{Answer, Node};
+use super::users::{delete_users, node_with_users};
 use super::{CALLERS, Effect};
+use crate::node::{Answer, Node, key_pair};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde_json::json;
+use sha2::{Digest, Sha256};
 
 const ROUTER: &str = include_str!("../../../../s3/src/router.rs");
 const REGISTRY: &str = include_str!("../../../../s3/src/registry/mod.rs");
 
-/// Returns the patterns of a function's match arms that begin with an HTTP method.
-fn arms<'a>(source: &'a str, function: &str) -> Vec<&'a str> {
+/// Returns a function's match arms that begin with HTTP methods: each method, with the rest of the
+/// arm's pattern.
+fn arms(source: &'static str, function: &str) -> Vec<(&'static str, &'static str)> {
     let (_, rest) = source.split_once(&format!("async fn {function}(")).expect(function);
     let lines = rest.lines().take_while(|line| *line != "}").map(str::trim);
-    let arms = lines.filter(|line| line.starts_with("(\""));
-    let all: Vec<&str> = arms.filter_map(|line| Some(line.split_once(" =>")?.0)).collect();
+    let mut all = Vec::new();
+    for line in lines.filter(|line| line.starts_with("(\"")) {
+        let (pattern, _) = line.split_once(" =>").expect(line);
+        let (methods, rest) = pattern.split_once(", ").expect(line);
+        all.extend(methods.split('"').skip(1).step_by(2).map(|method| (method, rest)));
+    }
     assert!(!all.is_empty(), "{function} has no arms");
     all
 }
 
 /// Returns the method and the path of each operation of a function in the S3 router.
 fn operations(function: &str, resource: &str) -> Vec<(&'static str, String)> {
-    let operation = |arm: &'static str| {
-        let mut quoted = arm.split('"').skip(1).step_by(2);
+    let operation = |(method, rest): (&'static str, &'static str)| {
         // The arm without a name is for settings that no bucket has.
-        let (method, name) = (quoted.next().expect("a method"), quoted.next().unwrap_or("website"));
+        let name = rest.split('"').nth(1).unwrap_or("website");
         let path = match (method, name) {
             ("PUT", "") if function == "of_bucket" => format!("{resource}-new"),
             (_, "") => resource.to_owned(),
@@ -37,12 +45,10 @@ fn operations(function: &str, resource: &str) -> Vec<(&'static str, String)> {
 fn pairs(node: &Node) -> [Option<String>; CALLERS.len()] {
     let pairs = CALLERS.map(|caller| {
         (caller != "anonymous").then(|| {
-            let pair = node.curl(caller, &[&format!("{}/synod/objects/key", node.url)]).json();
-            let field = |name: &str| pair[name].as_str().expect("a field").to_owned();
-            format!("{}:{}", field("access_key"), field("secret_key"))
+            key_pair(&node.curl(caller, &[&format!("{}/synod/objects/key", node.url)]).body)
         })
     });
-    node.delete_users();
+    delete_users(node);
     pairs
 }
 
@@ -68,7 +74,7 @@ fn send(node: &Node, pair: Option<&str>, method: &str, path: &str, more: &[&str]
 
 #[test]
 fn every_s3_operation_follows_roles() {
-    let node = Node::start();
+    let node = node_with_users();
     let pairs = pairs(&node);
     let root = pairs[CALLERS.len() - 1].as_deref();
     let copy = ["-H", "x-amz-copy-source: /team/object"];
@@ -97,13 +103,90 @@ fn every_s3_operation_follows_roles() {
 }
 
 #[test]
+fn every_service_operation_but_listing_needs_root() {
+    let node = node_with_users();
+    let pairs = pairs(&node);
+    let root = pairs[CALLERS.len() - 1].as_deref();
+    assert_eq!(send(&node, root, "PUT", "/team", &[]).status, 200);
+    let mut operations = operations("of_all", "/");
+    // A rotation ends the pair that asks for it.
+    operations.sort_by_key(|(_, path)| path.contains("synod-rotate"));
+    for (caller, pair) in CALLERS.into_iter().zip(&pairs) {
+        for (method, path) in &operations {
+            let answer = send(&node, pair.as_deref(), method, path, &[]);
+            let effect = if path == "/" { Effect::AnyUser } else { Effect::RootOnly };
+            let allowed = effect.is_allowed(caller);
+            assert_eq!(!answer.is_refused(), allowed, "{caller} {method} {path}: {answer:?}");
+            if path == "/" {
+                let is_listed = answer.body.contains("<Name>team</Name>");
+                assert_eq!(is_listed, Effect::Reads.is_allowed(caller), "{caller}: {answer:?}");
+            }
+        }
+    }
+}
+
+/// HMAC-SHA256 (RFC 2104) with a key of at most one block.
+fn hmac(key: &[u8], text: &str) -> Vec<u8> {
+    let mut block = [0; 64];
+    block[..key.len()].copy_from_slice(key);
+    let padded = |pad: u8| Sha256::new().chain_update(block.map(|byte| byte ^ pad));
+    padded(0x5c).chain_update(padded(0x36).chain_update(text).finalize()).finalize().to_vec()
+}
+
+/// Returns the fields, as `NAME=VALUE`, that sign a form for any key of the team's bucket.
+fn signed_fields(pair: &str) -> Vec<String> {
+    let (access, secret) = pair.split_once(':').expect("a pair");
+    let scope = "20260101/us-east-1/s3/aws4_request";
+    let credential = format!("{access}/{scope}");
+    let fields = [
+        ("x-amz-algorithm", "AWS4-HMAC-SHA256"),
+        ("x-amz-credential", credential.as_str()),
+        ("x-amz-date", "20260101T000000Z"),
+    ];
+    let mut conditions = vec![json!({"bucket": "team"}), json!(["starts-with", "$key", ""])];
+    conditions.extend(fields.map(|(name, value)| json!(["eq", format!("${name}"), value])));
+    let policy = json!({"expiration": "2099-01-01T00:00:00Z", "conditions": conditions});
+    let policy = BASE64_STANDARD.encode(policy.to_string());
+    let key = format!("AWS4{secret}").into_bytes();
+    let key = scope.split('/').fold(key, |key, part| hmac(&key, part));
+    let digits: Vec<String> =
+        hmac(&key, &policy).iter().map(|byte| format!("{byte:02x}")).collect();
+    let signature = digits.concat();
+    let proof = [("policy", policy.as_str()), ("x-amz-signature", signature.as_str())];
+    fields.into_iter().chain(proof).map(|(name, value)| format!("{name}={value}")).collect()
+}
+
+#[test]
+fn form_uploads_follow_roles() {
+    let node = node_with_users();
+    let pairs = pairs(&node);
+    let root = pairs[CALLERS.len() - 1].as_deref();
+    assert_eq!(send(&node, root, "PUT", "/team", &[]).status, 200);
+    let url = format!("{}/team", node.s3_url);
+    for (caller, pair) in CALLERS.into_iter().zip(&pairs) {
+        let mut fields = pair.as_deref().map(signed_fields).unwrap_or_default();
+        fields.push(format!("key={caller}"));
+        let mut args: Vec<&str> =
+            fields.iter().flat_map(|field| ["--form-string", field.as_str()]).collect();
+        args.extend(["-F", "file=data;filename=data.txt", url.as_str()]);
+        let answer = node.curl("anonymous", &args);
+        let stored = send(&node, root, "GET", &format!("/team/{caller}"), &[]);
+        let expected = if Effect::Writes.is_allowed(caller) { (204, 200) } else { (403, 404) };
+        assert_eq!((answer.status, stored.status), expected, "{caller}: {answer:?}");
+    }
+}
+
+#[test]
 fn every_registry_operation_follows_roles() {
-    let node = Node::start();
+    let node = node_with_users();
     let pairs = pairs(&node);
     let blob = format!("/v2/team/blobs/sha256:{}", "0".repeat(64));
     let upload = format!("/v2/team/blobs/uploads/{}", "1".repeat(32));
     let rows = [
         ("GET", "/v2/"),
+        ("HEAD", "/v2/"),
+        ("HEAD", blob.as_str()),
+        ("HEAD", "/v2/team/manifests/latest"),
         ("GET", "/v2/_catalog"),
         ("GET", "/v2/team/tags/list"),
         ("GET", blob.as_str()),
@@ -121,7 +204,7 @@ fn every_registry_operation_follows_roles() {
         for (method, path) in rows {
             let allowed = match path {
                 // This is how `docker login` checks a key pair.
-                "/v2/" => !matches!(caller, "anonymous" | "removed" | "recreated"),
+                "/v2/" => Effect::AnyUser.is_allowed(caller),
                 _ => Effect::of_method(method).is_allowed(caller),
             };
             let answer = send(&node, pair.as_deref(), method, path, &[]);

@@ -1,15 +1,18 @@
 //! ZooKeeper's opcodes.
 
-use super::node::Node;
+use super::users::{delete_users, node_with_users};
 use super::{CALLERS, Effect};
 use crate::common::zookeeper::{Client, Message, batch, create, get_data, set_data};
+use crate::node::Node;
 use std::net::TcpStream;
 
 const NO_AUTH: i32 = -102;
 
-/// Opcodes whose response has no single decision on a znode: sync, auth and getEphemerals concern
-/// the session; watches are checked for each event, and multiRead for each part.
-const WITHOUT_DECISION: [i32; 9] = [9, 100, 103, 17, 18, 101, 105, 106, 22];
+/// Restores a data watch on `path` that has missed every change. Opcode 105 has two more lists.
+fn set_watches(opcode: i32, path: &str) -> Message {
+    let lists = Message::request(1, opcode).long(0).int(1).text(path).int(0).int(0);
+    if opcode == 105 { lists.int(0).int(0) } else { lists }
+}
 
 fn rows() -> Vec<(Message, Effect)> {
     let on = |opcode: i32, path: &str| Message::request(1, opcode).text(path);
@@ -21,6 +24,16 @@ fn rows() -> Vec<(Message, Effect)> {
         (on(8, "/team").bytes(&[0]), Effect::Reads),
         (on(12, "/team").bytes(&[0]), Effect::Reads),
         (on(104, "/team"), Effect::Reads),
+        // These succeed for every user. `watches_and_partial_reads_follow_roles` checks what they reveal.
+        (on(9, "/team"), Effect::AnyUser),
+        (on(17, "/team").int(3), Effect::AnyUser),
+        (on(18, "/team").int(3), Effect::AnyUser),
+        (batch(22, [get_data("/team")]), Effect::AnyUser),
+        (Message::request(1, 100).int(0).text("digest").text("ann:secret"), Effect::AnyUser),
+        (Message::request(1, 101).long(0).int(0).int(0).int(0), Effect::AnyUser),
+        (on(103, "/team"), Effect::AnyUser),
+        (Message::request(1, 105).long(0).int(0).int(0).int(0).int(0).int(0), Effect::AnyUser),
+        (on(106, "/team/quiet").int(0), Effect::AnyUser),
         (create(1, "/team/a", 0), Effect::Writes),
         (open(on(15, "/team/b").text("")).int(0), Effect::Writes),
         (open(on(19, "/team/c").text("")).int(4), Effect::Writes),
@@ -47,21 +60,21 @@ fn every_opcode_with_arguments_has_a_row() {
         let bare = Message::request(1, opcode).0;
         let has_row = rows.iter().any(|(row, _)| row.0.starts_with(&bare));
         let has_arguments = !synod_door_zookeeper::is_request(bare.into());
-        assert_eq!(has_row || WITHOUT_DECISION.contains(&opcode), has_arguments, "{opcode}");
+        assert_eq!(has_row, has_arguments, "{opcode}");
     }
 }
 
 #[test]
 fn znodes_follow_roles() {
-    let node = Node::start();
-    node.delete_users();
+    let node = node_with_users();
+    delete_users(&node);
     let mut root = node.connect("root");
     for path in ["/team", "/team/child"] {
         assert_eq!(root.call(create(1, path, 0)).0, 0);
     }
     let before = root.call(get_data("/team")).1.0;
     for caller in CALLERS {
-        if matches!(caller, "anonymous" | "removed" | "recreated") {
+        if !Effect::AnyUser.is_allowed(caller) {
             assert!(is_turned_away(&node, caller), "{caller}");
             continue;
         }
@@ -73,5 +86,26 @@ fn znodes_follow_roles() {
             let error = client.call(request).0;
             assert_eq!(error != NO_AUTH, effect.is_allowed(caller), "{caller}, row {row}: {error}");
         }
+    }
+}
+
+#[test]
+fn watches_and_partial_reads_follow_roles() {
+    let node = node_with_users();
+    let mut root = node.connect("root");
+    assert_eq!(root.call(create(1, "/team", 0)).0, 0);
+    for caller in CALLERS.into_iter().filter(|caller| Effect::AnyUser.is_allowed(caller)) {
+        let (mut client, may_read) = (node.connect(caller), Effect::Reads.is_allowed(caller));
+        let events = if may_read { vec!["/team"] } else { Vec::new() };
+
+        let (_, mut parts) = client.call(batch(22, [get_data("/team")]));
+        let (_opcode, _is_last, error) = (parts.int(), parts.take::<1>(), parts.int());
+        assert_eq!(error != NO_AUTH, may_read, "{caller}: multiRead");
+        for opcode in [101, 105] {
+            assert_eq!(client.events_before(set_watches(opcode, "/team")), events, "{caller}");
+        }
+        assert_eq!(client.call(Message::request(1, 106).text("/team").int(0)).0, 0);
+        assert_eq!(root.call(set_data("/team", caller)).0, 0);
+        assert_eq!(client.events(), events, "{caller}: addWatch");
     }
 }
