@@ -29,6 +29,7 @@ mod identity;
 mod journal;
 pub mod machine;
 mod mailbox;
+pub mod memory;
 pub mod metrics;
 mod page;
 mod peer_server;
