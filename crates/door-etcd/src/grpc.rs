@@ -92,7 +92,7 @@ pub(crate) fn frame<O: Message>(message: O) -> Bytes {
     bytes.put_u32(length as u32);
     // Cannot fail: the buffer is sized for the message.
     let _ = message.encode(&mut bytes);
-    bytes.freeze()
+    synod_host::memory::count_until_sent(bytes.freeze())
 }
 
 /// Builds a successful response from one [`frame`].

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use synod_coord::S3_ACCESS;
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_host::Handle;
+use synod_host::memory::Reservation;
 use synod_http::Mistake;
 use synod_mvcc::{
     Command, FIRST_CELL, KeyValue, Lies, Op, OpResult, Outcome, RangeResult, TXN_READ_BYTES_MAX,
@@ -68,7 +69,7 @@ impl Etcd {
             return Err(error::given_away());
         }
         let whole = whole.map(|key| (key, Instant::now()));
-        let read = cell.read_as(published, request, make).await.map_err(error::of)?;
+        let read = door.read_in_budget(published, request, make).await?;
         let (made, bytes) = read.map_err(error::of)?;
         if let Some((key, begun)) = whole.filter(|_| bytes >= LARGE_BYTES) {
             self.note_mistake(Mistake::LargeRead, "KV/Range", &key, begun.elapsed());
@@ -139,6 +140,13 @@ impl Etcd {
         let request = convert::delete(r);
         let other = self.of_range(&request.range)?;
         let door = other.as_ref().unwrap_or(self);
+        let _memory = match request.prev_kv {
+            true => {
+                let success = vec![Op::Delete(request.clone())];
+                door.reserve_for(&TxnRequest { success, ..TxnRequest::default() }).await?
+            }
+            false => Reservation::default(),
+        };
         let (outcome, header) = door.write(Op::Delete(request), shown).await?;
         match outcome {
             Outcome::Delete(deleted, prev) => {
@@ -174,6 +182,7 @@ impl Etcd {
         self.check_leases(other.as_ref(), &txn.leases())?;
         let door = other.as_ref().unwrap_or(self);
         door.check_read_budget(door.handle(), &txn).await?;
+        let _memory = door.reserve_for(&txn).await?;
         if shown.fence.is_none() && txn.only_reads() {
             return door.read_txn(txn, serializable, make).await;
         }

@@ -37,6 +37,7 @@ mod kv;
 mod lease;
 mod lock;
 mod maintenance;
+mod memory;
 mod metrics;
 mod pages;
 mod server;

@@ -19,6 +19,11 @@ const PAIR_OVERHEAD: usize = 128;
 /// Reads of single keys that need no estimate.
 const FREE_KEY_READS: usize = 32;
 
+/// Returns the bytes that a pair is charged.
+pub(crate) fn cost(key: &[u8], value: &[u8]) -> usize {
+    key.len() + value.len() + PAIR_OVERHEAD
+}
+
 /// The bytes charged so far, and their limit.
 pub(crate) struct Budget {
     spent: usize,
@@ -28,7 +33,7 @@ pub(crate) struct Budget {
 impl Budget {
     /// Charges one pair, and returns whether the budget still holds.
     pub(crate) fn charge(&mut self, key: &[u8], value: &[u8]) -> bool {
-        self.spent += key.len() + value.len() + PAIR_OVERHEAD;
+        self.spent += cost(key, value);
         self.holds()
     }
 
@@ -45,6 +50,25 @@ impl TxnRequest {
     pub fn needs_read_budget(&self) -> bool {
         let (keys, spans) = self.count_reads();
         keys > FREE_KEY_READS || spans > 1
+    }
+
+    /// Returns the spans of keys, in both branches, whose pairs can make the response large.
+    pub fn returned_spans(&self) -> Vec<RangeRequest> {
+        let few = |req: &RangeRequest| (1..=FREE_KEY_READS as i64).contains(&req.limit);
+        let mut spans = Vec::new();
+        for op in self.success.iter().chain(&self.failure) {
+            match op {
+                Op::Range(req) if !req.range.end.is_empty() && !req.count_only && !few(req) => {
+                    spans.push(req.clone());
+                }
+                Op::Delete(req) if req.prev_kv && !req.range.end.is_empty() => {
+                    spans.push(RangeRequest { range: req.range.clone(), ..Default::default() });
+                }
+                Op::Txn(nested) => spans.extend(nested.returned_spans()),
+                _ => {}
+            }
+        }
+        spans
     }
 
     /// Returns the maximum numbers of single-key reads and range scans in one execution.
@@ -72,6 +96,30 @@ impl<V: View> Published<V> {
         let mut budget = Budget { spent: 0, max };
         charge_txn(&self.at(), txn, &mut Puts::new(), &mut budget)?;
         Ok(budget.holds())
+    }
+
+    /// Returns the bytes that these ranges examine. Counting stops once they exceed `max`.
+    pub fn bytes_of(&self, ranges: &[RangeRequest], max: usize) -> Result<usize, StoreError> {
+        let mut budget = Budget { spent: 0, max };
+        for range in ranges {
+            self.at().charge_range(range, &mut budget)?;
+        }
+        Ok(budget.spent)
+    }
+
+    /// Executes a range request, and passes the bytes that it holds to `fits` as they grow. Returns
+    /// `None` as soon as they do not fit.
+    pub fn range_within(
+        &self,
+        req: &RangeRequest,
+        fits: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<Option<Result<RangeResult, Error>>, StoreError> {
+        let mut complete = true;
+        let result = self.at().range_while(req, &mut |bytes| {
+            complete &= fits(bytes);
+            complete
+        })?;
+        Ok(complete.then_some(result))
     }
 }
 

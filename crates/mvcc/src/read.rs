@@ -5,7 +5,7 @@
 //!   or below `r`, otherwise the superseded version `v` with `v <= r < superseded_by(v)`.
 //! - Visibility does not depend on the progress of a compaction sweep.
 
-use crate::budget::Budget;
+use crate::budget::{Budget, cost};
 use crate::records::{self, Live, Past, Place, bounds};
 use crate::store::{Brief, Item, PASSED_MAX, Read, Space, Steps, StoreError};
 use crate::tally::Tally;
@@ -239,6 +239,15 @@ impl<'v, V: Read> At<'v, V> {
         &self,
         req: &RangeRequest,
     ) -> Result<Result<RangeResult, Error>, StoreError> {
+        self.range_while(req, &mut |_| true)
+    }
+
+    /// Like [`At::range`], but stops with an incomplete result if `fits` rejects the bytes held.
+    pub(crate) fn range_while(
+        &self,
+        req: &RangeRequest,
+        fits: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<Result<RangeResult, Error>, StoreError> {
         if let Err(e) = self.check_revision(req.revision) {
             return Ok(Err(e));
         }
@@ -250,9 +259,9 @@ impl<'v, V: Read> At<'v, V> {
                 RangeResult { count: self.count(from, to, revision)?, ..RangeResult::default() }
             }
             Some((from, to)) if req.target == SortTarget::Key => {
-                self.by_key(req, from, to, revision)?
+                self.by_key(req, from, to, revision, fits)?
             }
-            Some((from, to)) => self.sorted(req, from, to, revision)?,
+            Some((from, to)) => self.sorted(req, from, to, revision, fits)?,
         };
         if req.keys_only {
             for kv in &mut result.kvs {
@@ -345,8 +354,9 @@ impl<'v, V: Read> At<'v, V> {
         from: &[u8],
         to: Option<&[u8]>,
         revision: i64,
+        fits: &mut dyn FnMut(usize) -> bool,
     ) -> Result<RangeResult, StoreError> {
-        let reverse = req.order == SortOrder::Descend;
+        let (reverse, mut held) = (req.order == SortOrder::Descend, 0);
         let limit = if req.limit > 0 { req.limit as usize } else { usize::MAX };
         let mut result = RangeResult::default();
         for found in self.founds(from, to, revision, reverse) {
@@ -361,6 +371,10 @@ impl<'v, V: Read> At<'v, V> {
                 if passes(req, &kv) {
                     result.more = full;
                     if !full {
+                        held += cost(&kv.key, &kv.value);
+                        if !fits(held) {
+                            break;
+                        }
                         result.kvs.push(kv);
                     }
                 }
@@ -384,6 +398,7 @@ impl<'v, V: Read> At<'v, V> {
         from: &[u8],
         to: Option<&[u8]>,
         revision: i64,
+        fits: &mut dyn FnMut(usize) -> bool,
     ) -> Result<RangeResult, StoreError> {
         let limit = if req.limit > 0 { req.limit as usize } else { usize::MAX };
         // Truncate to the best `limit` periodically, so that a small response needs little memory.
@@ -392,12 +407,16 @@ impl<'v, V: Read> At<'v, V> {
         // As in etcd, without a sort order the first `limit + 1` pairs in key order are taken, and
         // only then sorted by the target.
         let early = req.order == SortOrder::None && !filters(req);
-        let mut result = RangeResult::default();
+        let (mut result, mut held) = (RangeResult::default(), 0);
         for found in self.founds(from, to, revision, false) {
             result.count += 1;
             let kv = self.load_for(req, found?)?;
             let key = kv.key.clone();
             if passes(req, &kv) {
+                held += cost(&kv.key, &kv.value);
+                if !fits(held) {
+                    return Ok(result);
+                }
                 result.kvs.push(kv);
             }
             if early && result.kvs.len() > limit {
@@ -406,6 +425,7 @@ impl<'v, V: Read> At<'v, V> {
             }
             if result.kvs.len() >= room {
                 cut(req, &mut result, limit);
+                held = result.kvs.iter().map(|kv| cost(&kv.key, &kv.value)).sum();
             }
         }
         cut(req, &mut result, limit);

@@ -74,3 +74,29 @@ fn previous_values_count_toward_a_piece_of_history() {
     };
     assert_eq!([revisions(false), revisions(true)], [3, 1]);
 }
+
+#[test]
+fn a_range_stops_when_its_pairs_do_not_fit() {
+    let mut state = state();
+    for key in ["a", "b", "c"] {
+        run(&mut state, &Command::Put(put(key))).expect("a put");
+    }
+    state.commit().expect("committed");
+    let published = state.reader().published();
+    let read = |request: &RangeRequest, max: usize| {
+        let found = published.range_within(request, &mut |bytes| bytes <= max).expect("read");
+        found.map(|found| found.expect("a result").kvs.len())
+    };
+    for target in [SortTarget::Key, SortTarget::Mod] {
+        let all = RangeRequest { target, ..range("a", "z") };
+        assert_eq!(read(&all, 4 * VALUE_BYTES), Some(3));
+        assert_eq!(read(&all, 3 * VALUE_BYTES), None);
+        assert_eq!(read(&RangeRequest { keys_only: true, ..all }, VALUE_BYTES), Some(3));
+    }
+    assert_eq!(read(&RangeRequest { limit: 2, ..range("a", "z") }, 3 * VALUE_BYTES), Some(2));
+
+    let delete = |prev_kv| Op::Delete(DeleteRequest { range: range("a", "z").range, prev_kv });
+    let first = Op::Range(RangeRequest { limit: 1, ..range("a", "z") });
+    let spans = txn(vec![delete(false), first, Op::Txn(txn(vec![delete(true)]))]).returned_spans();
+    assert_eq!(published.bytes_of(&spans, usize::MAX).expect("read") / VALUE_BYTES, 3);
+}
