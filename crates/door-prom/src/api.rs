@@ -6,6 +6,7 @@ use crate::fan::Fan;
 use crate::federate;
 use crate::form::{Asker, Form, Queued};
 use crate::json::{self, Failure, Stats, Success, labels, list, plain, respond, text};
+use crate::memory::{self, answer_bytes};
 use crate::push;
 use crate::read;
 use crate::routes;
@@ -17,6 +18,7 @@ use http::{Method, Request, Response, StatusCode};
 use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::time::{Duration, Instant};
+use synod_host::memory::count_until_sent;
 use synod_promql::{
     Answer, Kind, Labels, Limits, Note, Query, evaluate_counted, parse, parse_selector,
 };
@@ -50,7 +52,7 @@ impl Monitor {
         };
         request.extensions_mut().insert(Queued(begun.elapsed()));
         let answering = tokio::task::spawn_blocking(move || {
-            let answer = monitor.answer_now(&request);
+            let answer = monitor.answer_now(&request).map(count_until_sent);
             drop(turn);
             answer
         });
@@ -252,13 +254,15 @@ impl Monitor {
         let source = self.fan(form, timeout)?;
         let mut stats = Stats { prepared: begun.elapsed(), ..Stats::default() };
         let counted = evaluate_counted(&node, query, &source, limits);
-        let (mut answer, notes, counts) = counted.map_err(failed)?;
+        let (mut answer, notes, counts) = counted.map_err(|e| of_memory(&source, failed(e)))?;
         (stats.evaluated, stats.counts) = (begun.elapsed() - stats.prepared, counts);
         if range && let Answer::Vector(series) = &mut answer {
             series.sort_by(|a, b| a.labels.cmp(&b.labels));
         }
         stats.sorted = begun.elapsed() - stats.prepared - stats.evaluated;
         let cut = truncate(&mut answer, most);
+        let reserved = source.reserve_bytes(answer_bytes(&answer));
+        reserved.map_err(|why| of_memory(&source, Failure::internal(why)))?;
         let mut data = json::answer(&answer, query, range);
         if form.get("stats").is_some_and(|stats| !stats.is_empty()) {
             stats.queued = form.queued();
@@ -380,6 +384,15 @@ impl Monitor {
         }
         Ok(Success { data: out + "}", warnings: source.warnings(), infos: Vec::new() })
     }
+}
+
+/// Returns the failure for an exhausted memory budget if that ended the query, or else `other`.
+fn of_memory(source: &Fan<'_>, other: Failure) -> Failure {
+    source.exhausted().map_or(other, |why| Failure {
+        status: memory::status(why, StatusCode::UNPROCESSABLE_ENTITY),
+        kind: if why.retryable { "unavailable" } else { "execution" },
+        why: why.to_string(),
+    })
 }
 
 /// Truncates the result to `most` series. Returns whether any were removed.

@@ -7,17 +7,19 @@
 //! node clocks differ and a counter must not appear to decrease.
 
 use crate::form::Asker;
+use crate::memory::{SAMPLE_BYTES, select_in_budget, selected_bytes};
 use crate::push::histogram::received;
 use crate::push::wire::{
     LabelMatcher, QueryResult, ReadQuery, ReadRequest, ReadResponse, WrittenSample,
 };
-use crate::store::Monitor;
+use crate::store::{Monitor, held};
 use bytes::Bytes;
 use http::{Request, header};
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+use synod_host::memory::{Exhausted, Reservation};
 use synod_promql::{
     Histogram, HistogramSample, Labels, Matcher, ResetHint, Sample, Series, Source,
 };
@@ -31,6 +33,8 @@ const REST_MAX: Duration = Duration::from_secs(60);
 /// Maximum compressed and decompressed size of a response.
 const PACKED_MAX: usize = 64 << 20;
 const UNPACKED_MAX: usize = 512 << 20;
+/// A response is in memory as bytes, as a decoded message and as series.
+const UNPACKED_COPIES: usize = 3;
 /// A gap is filled from other nodes if it exceeds both this multiple of the median interval and
 /// `HOLE_MS` milliseconds.
 const HOLE_TIMES: i64 = 4;
@@ -81,6 +85,9 @@ struct NoAnswer {
     silent: bool,
 }
 
+/// Another node's series with their memory, or the bytes that could not be reserved for them.
+type PeerSeries = Result<(Vec<Series>, Reservation), usize>;
+
 /// A source that merges this node's series with those of its peers, for one query.
 pub(crate) struct Fan<'a> {
     monitor: &'a Monitor,
@@ -88,6 +95,7 @@ pub(crate) struct Fan<'a> {
     until: Instant,
     asker: Asker,
     warnings: Mutex<BTreeSet<String>>,
+    memory: Mutex<Reservation>,
 }
 
 impl<'a> Fan<'a> {
@@ -95,7 +103,18 @@ impl<'a> Fan<'a> {
     /// disconnects or at `until`.
     pub fn new(monitor: &'a Monitor, local: bool, asker: &Asker, until: Instant) -> Fan<'a> {
         let peers = if local { Vec::new() } else { monitor.peers() };
-        Fan { monitor, peers, until, asker: asker.clone(), warnings: Mutex::default() }
+        let (warnings, memory) = Default::default();
+        Fan { monitor, peers, until, asker: asker.clone(), warnings, memory }
+    }
+
+    /// Reserves more memory until this source is dropped.
+    pub fn reserve_bytes(&self, bytes: usize) -> Result<(), String> {
+        held(&self.memory).grow(bytes).map_err(|why| why.to_string())
+    }
+
+    /// Returns the error if the request has exceeded the node's memory budget.
+    pub fn exhausted(&self) -> Option<Exhausted> {
+        held(&self.memory).refusal()
     }
 
     /// Returns the warnings about data missing from the result.
@@ -170,7 +189,7 @@ impl<'a> Fan<'a> {
         answers.into_iter().map(|(_, answer)| answer).collect()
     }
 
-    fn select_elsewhere(&self, matchers: &[Matcher], from: i64, to: i64) -> Vec<Vec<Series>> {
+    fn select_elsewhere(&self, matchers: &[Matcher], from: i64, to: i64) -> Vec<PeerSeries> {
         let query = ReadQuery {
             start_timestamp_ms: from,
             end_timestamp_ms: to,
@@ -189,23 +208,45 @@ impl<'a> Fan<'a> {
             if length > UNPACKED_MAX {
                 return Err(format!("an answer of {length} bytes; the limit is {UNPACKED_MAX}"));
             }
+            let mut memory = Reservation::default();
+            if memory.grow(length * UNPACKED_COPIES).is_err() {
+                return Ok(Err(length * UNPACKED_COPIES));
+            }
             let body = snap::raw::Decoder::new().decompress_vec(body).map_err(|e| e.to_string())?;
             let answer = ReadResponse::decode(&*body).map_err(|e| e.to_string())?;
-            Ok(answer.results.into_iter().flat_map(series_of).collect())
+            Ok(Ok((answer.results.into_iter().flat_map(series_of).collect(), memory)))
         })
     }
 }
 
 impl Source for Fan<'_> {
     fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
-        let own = self.monitor.select(matchers, from, to)?;
+        let (head, samples_max) = (&self.monitor.0.head, self.monitor.0.settings.query.samples);
+        let own = select_in_budget(&mut held(&self.memory), samples_max, |most| {
+            synod_tsdb::stored(head, self.monitor.blocks(), matchers, from, to, most)
+        })?;
+        self.reserve_bytes(selected_bytes(&own))?;
         self.monitor.without_blocks().into_iter().for_each(|why| self.note(why));
         if self.peers.is_empty() {
             return Ok(own);
         }
         let mut all = vec![own];
-        all.extend(self.select_elsewhere(matchers, from, to));
+        for answer in self.select_elsewhere(matchers, from, to) {
+            let (series, decoding) = answer.map_err(|bytes| {
+                let mut memory = held(&self.memory);
+                let total = memory.bytes() + bytes;
+                memory.refuse(total).to_string()
+            })?;
+            drop(decoding);
+            self.reserve_bytes(selected_bytes(&series))?;
+            all.push(series);
+        }
         Ok(merged(all))
+    }
+
+    fn reserve(&self, samples: usize) -> Result<(), String> {
+        let reserved = held(&self.memory).grow_to(samples.saturating_mul(SAMPLE_BYTES));
+        reserved.map_err(|why| why.to_string())
     }
 
     fn gives_up(&self) -> bool {

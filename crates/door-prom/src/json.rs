@@ -257,8 +257,9 @@ impl From<String> for Success {
 
 pub(crate) fn respond(result: Result<Success, Failure>) -> Response<Bytes> {
     let (status, body) = match result {
-        Ok(Success { data, warnings, infos }) => {
-            let mut body = format!("{{\"status\":\"success\",\"data\":{data}");
+        Ok(Success { data: mut body, warnings, infos }) => {
+            // In place, because the data can take much of the node's memory.
+            body.insert_str(0, "{\"status\":\"success\",\"data\":");
             for (name, notes) in [("warnings", &warnings), ("infos", &infos)] {
                 if !notes.is_empty() {
                     let _ = write!(body, ",\"{name}\":");

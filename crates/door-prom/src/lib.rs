@@ -35,6 +35,7 @@ mod form;
 mod json;
 mod keep;
 mod lines;
+mod memory;
 mod oauth;
 mod own;
 mod protobuf;

@@ -4,6 +4,7 @@
 use crate::encoding::unsnapped;
 use crate::form::Form;
 use crate::json::plain;
+use crate::memory::{self, encoded_bytes};
 use crate::push::histogram::written;
 use crate::push::wire::{
     Label, LabelMatcher, QueryResult, ReadRequest, ReadResponse, TimeSeries, WrittenSample,
@@ -55,6 +56,10 @@ fn read(monitor: &Monitor, request: &Request<Bytes>) -> Result<Bytes, Told> {
         Some("local") => &[][..],
         _ => &config.external_labels,
     };
+    let failed = |why: String| match source.exhausted() {
+        Some(exhausted) => (memory::status(exhausted, StatusCode::BAD_REQUEST), why),
+        None => (StatusCode::INTERNAL_SERVER_ERROR, why),
+    };
     let (mut results, mut count) = (Vec::new(), 0);
     for query in asked.queries {
         let matchers: Result<Vec<Matcher>, String> = query.matchers.iter().map(matcher).collect();
@@ -63,7 +68,7 @@ fn read(monitor: &Monitor, request: &Request<Bytes>) -> Result<Bytes, Told> {
         let is_external = |m: &&Matcher| external.iter().any(|(n, v)| *n == m.name && m.takes(v));
         let stored: Vec<Matcher> = matchers.iter().filter(|m| !is_external(m)).cloned().collect();
         let found = source.select(&stored, from, to);
-        let mut found = found.map_err(|why| (StatusCode::INTERNAL_SERVER_ERROR, why))?;
+        let mut found = found.map_err(failed)?;
         if !external.is_empty() {
             found
                 .iter_mut()
@@ -75,14 +80,15 @@ fn read(monitor: &Monitor, request: &Request<Bytes>) -> Result<Bytes, Told> {
         if count > SAMPLES_MAX {
             return Err(bad(format!("the answer would have more than {SAMPLES_MAX} samples")));
         }
+        source.reserve_bytes(encoded_bytes(&found)).map_err(failed)?;
         results.push(QueryResult { timeseries: found.into_iter().map(time_series).collect() });
     }
+    let body = ReadResponse { results }.encode_to_vec();
+    let packed = snap::raw::Encoder::new().compress_vec(&body);
     for why in source.warnings() {
         // The response format cannot carry warnings.
         tracing::warn!(error = why, "what is read lacks what a node has seen");
     }
-    let body = ReadResponse { results }.encode_to_vec();
-    let packed = snap::raw::Encoder::new().compress_vec(&body);
     packed.map(Bytes::from).map_err(|e| (StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))
 }
 

@@ -18,13 +18,13 @@ impl Labels {
     pub fn new<N: Into<Arc<str>>, V: Into<Arc<str>>>(
         pairs: impl IntoIterator<Item = (N, V)>,
     ) -> Labels {
-        let mut all: Vec<(Arc<str>, Arc<str>)> = Vec::new();
-        for (name, value) in pairs {
-            let (name, value) = (name.into(), value.into());
-            match all.binary_search_by(|(n, _)| n.cmp(&name)) {
-                Ok(at) => all[at].1 = value,
-                Err(at) => all.insert(at, (name, value)),
-            }
+        let mut all: Vec<(Arc<str>, Arc<str>)> =
+            pairs.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
+        if !all.is_sorted_by(|a, b| a.0 < b.0) {
+            // The sort is stable, so the last duplicate comes first and is kept.
+            all.reverse();
+            all.sort_by(|a, b| a.0.cmp(&b.0));
+            all.dedup_by(|a, b| a.0 == b.0);
         }
         all.retain(|(_, v)| !v.is_empty());
         Labels(all.into())

@@ -3,9 +3,11 @@
 
 use super::histogram::{WrittenHistogram, WrittenSpan};
 use crate::json::value_text;
+use crate::memory::{SERIES_BYTES, SHARED_LABEL_BYTES};
 use crate::protobuf::is_native;
 use prost::Message;
 use std::collections::BTreeMap;
+use synod_host::memory::Reservation;
 use synod_promql::{Labels, NAME};
 
 /// The samples and metadata of one metric name.
@@ -164,7 +166,10 @@ pub(crate) struct Bucket {
 }
 
 /// Decodes length-delimited families. Also returns whether any sample has a timestamp.
-pub(crate) fn decode(mut body: &[u8]) -> Result<(BTreeMap<String, Family>, bool), String> {
+pub(crate) fn decode(
+    mut body: &[u8],
+    memory: &mut Reservation,
+) -> Result<(BTreeMap<String, Family>, bool), String> {
     let (mut all, mut timed) = (BTreeMap::<String, Family>::new(), false);
     while !body.is_empty() {
         let read = MetricFamily::decode_length_delimited(&mut body).map_err(|e| e.to_string())?;
@@ -179,10 +184,19 @@ pub(crate) fn decode(mut body: &[u8]) -> Result<(BTreeMap<String, Family>, bool)
         family.help = read.help;
         for metric in read.metric {
             timed |= metric.timestamp_ms.is_some_and(|t| t != 0);
+            memory.grow(expanded_bytes(&read.name, &metric)).map_err(|why| why.to_string())?;
             samples(&read.name, metric, &mut family.samples);
         }
     }
     Ok((all, timed))
+}
+
+/// Estimates the memory of a metric's series, each of which repeats its labels.
+fn expanded_bytes(name: &str, metric: &Metric) -> usize {
+    let quantiles = metric.summary.as_ref().map_or(0, |summary| summary.quantile.len() + 2);
+    let buckets = metric.histogram.as_ref().map_or(0, |histogram| histogram.bucket.len() + 3);
+    let each = SERIES_BYTES + name.len() + (metric.label.len() + 2) * SHARED_LABEL_BYTES;
+    (1 + quantiles + buckets) * each
 }
 
 pub(crate) fn samples(name: &str, metric: Metric, out: &mut Vec<(Labels, f64)>) {

@@ -10,6 +10,7 @@ use crate::exposition::{self, labels_of};
 use crate::fan::{Fan, Peer};
 use crate::form::{Asker, Form};
 use crate::json::plain;
+use crate::memory::{self, LABEL_BYTES, label_bytes};
 use crate::push::families::{self, Family};
 use crate::refused::status_of;
 use crate::room::Level;
@@ -22,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+use synod_host::memory::{Exhausted, Reservation};
 use synod_promql::{Labels, NAME, STALE};
 
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -30,6 +32,8 @@ const GROUPS_MAX: usize = 10_000;
 const TOLD_WITHIN: Duration = Duration::from_secs(2);
 /// Maximum number of samples across all groups.
 const SAMPLES_MAX: usize = 200_000;
+/// Pushed labels are in memory in their group, and twice more while all groups are saved.
+const LABEL_COPIES: usize = 3;
 /// Interval at which pushed samples are appended again.
 const AGAIN_EVERY: Duration = Duration::from_secs(15);
 /// File header, ending in the format version.
@@ -94,6 +98,11 @@ impl Refusal {
         Refusal { status: StatusCode::BAD_REQUEST, why: why.into(), noted: false }
     }
 
+    fn exhausted(why: Exhausted) -> Refusal {
+        let status = memory::status(why, StatusCode::PAYLOAD_TOO_LARGE);
+        Refusal { status, ..Refusal::unreadable(why.to_string()) }
+    }
+
     fn unfit(why: impl Into<String>) -> Refusal {
         Refusal { noted: true, ..Refusal::unreadable(why) }
     }
@@ -116,11 +125,12 @@ fn act(monitor: &Monitor, request: &Request<Bytes>) -> Result<StatusCode, Told> 
     let key = group_of(request.uri().path()).map_err(bad)?;
     let form = Form::new(request.uri().query().unwrap_or_default(), &[]);
     let (gateway, now) = (monitor.gateway(), now_ms());
+    let mut reservation = Reservation::default();
     let (ended, forgotten, status) = match *request.method() {
         Method::PUT | Method::POST => {
             monitor.has_room(false).map_err(|why| (StatusCode::SERVICE_UNAVAILABLE, why))?;
             let whole = request.method() == Method::PUT;
-            let names = match put(monitor, request, &key, whole, now) {
+            let names = match put(monitor, request, &key, whole, now, &mut reservation) {
                 Ok(names) => names,
                 Err(refusal) => {
                     if refusal.noted {
@@ -161,8 +171,11 @@ fn put(
     key: &Key,
     whole: bool,
     now: i64,
+    reservation: &mut Reservation,
 ) -> Result<Vec<String>, Refusal> {
-    let new = read(request, key)?;
+    let new = read(request, key, reservation)?;
+    let stored = monitor.gateway().kept_bytes(key, &new, whole);
+    reservation.grow(stored * LABEL_COPIES).map_err(Refusal::exhausted)?;
     let (names, mut given) = (new.keys().cloned().collect(), Vec::new());
     // Create the series first, so that the client is informed if a limit is hit.
     let mut all = new.values().flat_map(|family| &family.samples);
@@ -213,7 +226,9 @@ fn internal(why: String) -> Told {
 /// Validates a push without storing it, and returns its number of families.
 pub fn read_pushed(request: &Request<Bytes>) -> Result<usize, String> {
     let key = group_of(request.uri().path())?;
-    read(request, &key).map(|families| families.len()).map_err(|refusal| refusal.why)
+    read(request, &key, &mut Reservation::default())
+        .map(|families| families.len())
+        .map_err(|refusal| refusal.why)
 }
 
 /// Parses the grouping key from `/metrics/job/J{/L/V}`. A label name ending in `@base64` has an
@@ -260,7 +275,11 @@ fn base64(text: &str) -> Result<String, String> {
 }
 
 /// Parses the families of a push and adds the grouping labels to each series.
-fn read(request: &Request<Bytes>, key: &Key) -> Result<BTreeMap<String, Family>, Refusal> {
+fn read(
+    request: &Request<Bytes>,
+    key: &Key,
+    reservation: &mut Reservation,
+) -> Result<BTreeMap<String, Family>, Refusal> {
     let kind = request.headers().get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok());
     let kind = kind.unwrap_or_default();
     let refuse =
@@ -268,23 +287,29 @@ fn read(request: &Request<Bytes>, key: &Key) -> Result<BTreeMap<String, Family>,
     let body = decoded(request.headers(), request.body(), BODY_BYTES_MAX).map_err(refuse)?;
     let read = if kind.starts_with("application/vnd.google.protobuf") {
         check_delimited(&body).map_err(refuse)?;
-        families::decode(&body)
+        families::decode(&body, reservation)
     } else {
         check_text(&body, b"\n").map_err(refuse)?;
         // Pushed files may be in any encoding that editors and shells produce.
         let text = synod_base::text_of(&body).map_err(Refusal::unreadable)?;
         of_text(&text, kind.starts_with("application/openmetrics-text"))
     };
-    let (mut families, timed) = read.map_err(Refusal::unreadable)?;
+    let (mut families, timed) = read.map_err(|why| {
+        reservation.refusal().map_or_else(|| Refusal::unreadable(why), Refusal::exhausted)
+    })?;
     if timed {
         return Err(Refusal::unfit("pushed metrics must not have timestamps"));
+    }
+    let key_bytes: usize = key.iter().map(|(n, v)| n.len() + v.len() + LABEL_BYTES).sum();
+    for (labels, _) in families.values().flat_map(|family| &family.samples) {
+        let bytes = (label_bytes(labels) + key_bytes) * LABEL_COPIES;
+        reservation.grow(bytes).map_err(Refusal::exhausted)?;
     }
     let mut seen = BTreeSet::new();
     for family in families.values_mut() {
         for (labels, _) in &mut family.samples {
-            for (name, value) in key {
-                *labels = labels.with(name, value);
-            }
+            let grouping = key.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+            *labels = Labels::new(labels.iter().chain(grouping));
             if !seen.insert(labels.clone()) {
                 return Err(Refusal::unfit(format!("{labels} is pushed twice")));
             }
@@ -321,6 +346,21 @@ fn of_text(text: &str, openmetrics: bool) -> Result<(BTreeMap<String, Family>, b
 }
 
 impl Gateway {
+    /// Returns the memory of the stored labels that a push does not replace.
+    fn kept_bytes(&self, key: &Key, new: &BTreeMap<String, Family>, whole: bool) -> usize {
+        let groups = held(&self.groups);
+        let mut bytes = 0;
+        for (other, group) in &groups.all {
+            for (name, family) in &group.families {
+                let replaced = other == key && (whole || new.contains_key(name));
+                if !replaced {
+                    bytes += family.samples.iter().map(|(l, _)| label_bytes(l)).sum::<usize>();
+                }
+            }
+        }
+        bytes
+    }
+
     /// Stores a push and returns the series that it removed.
     fn push(
         &self,

@@ -8,6 +8,7 @@ pub(crate) mod otlp;
 mod otlp_exponential;
 mod otlp_json;
 mod otlp_names;
+mod otlp_size;
 mod otlp_wire;
 pub(crate) mod wire;
 

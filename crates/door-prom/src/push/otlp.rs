@@ -11,9 +11,11 @@ use crate::budget::{check_protobuf, check_text};
 use crate::config::{Naming, Otlp};
 use crate::encoding::{BODY_BYTES_MAX, decoded};
 use crate::json::value_text;
+use crate::memory;
 use crate::push::otlp_exponential::{ExponentialPoint, native};
 use crate::push::otlp_json;
 use crate::push::otlp_names::{label_name, metric_name};
+use crate::push::otlp_size::{IDENTITY, expanded_bytes};
 use crate::push::otlp_wire::{
     Answer, AnyValue, Data, Exported, HistogramPoint, Histograms, KeyValue, Metric, Numbers,
     PartialSuccess, PointExemplar, Scope, Status, SummaryPoint, Value,
@@ -25,6 +27,7 @@ use http::{Request, Response, StatusCode, header};
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
+use synod_host::memory::Reservation;
 use synod_promql::{Histogram, Labels, NAME, STALE};
 use synod_tsdb::{EXEMPLAR_CHARS_MAX, Exemplar, Refused, SeriesId};
 
@@ -89,7 +92,12 @@ fn export(
         true => otlp_json::read(&body),
         false => Exported::decode(&*body).map_err(|e| e.to_string()),
     };
-    let taken = take(monitor, exported.map_err(|why| (StatusCode::BAD_REQUEST, why))?);
+    let exported = exported.map_err(|why| (StatusCode::BAD_REQUEST, why))?;
+    let mut reservation = Reservation::default();
+    reservation
+        .grow(expanded_bytes(&exported, &monitor.config().otlp))
+        .map_err(|why| (memory::status(why, StatusCode::PAYLOAD_TOO_LARGE), why.to_string()))?;
+    let taken = take(monitor, exported);
     match taken.rejected.len() as i64 {
         0 => Ok(None),
         // The sender retries the whole request, and accepted points are recognised as duplicates.
@@ -146,22 +154,17 @@ impl Base {
     fn labelled(&self, attributes: &[KeyValue]) -> Labels {
         let mut sorted: Vec<&KeyValue> = attributes.iter().collect();
         sorted.sort_by(|a, b| a.key.cmp(&b.key));
-        let mut labels = Labels::default();
+        let mut joined = BTreeMap::<String, String>::new();
         for attribute in sorted {
-            let name = label_name(&attribute.key, self.naming);
-            let value = attribute.value.as_ref().map(text).unwrap_or_default();
-            let value = match labels.get(&name) {
-                "" => value,
-                before => format!("{before};{value}"),
-            };
-            labels = labels.with(&name, &value);
-        }
-        for (name, value) in self.promoted.iter() {
-            if labels.get(name).is_empty() {
-                labels = labels.with(name, value);
+            let value = joined.entry(label_name(&attribute.key, self.naming)).or_default();
+            if !value.is_empty() {
+                value.push(';');
             }
+            value.push_str(&attribute.value.as_ref().map(text).unwrap_or_default());
         }
-        self.own.iter().fold(labels, |labels, (name, value)| labels.with(name, value))
+        let given = joined.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        let given = given.filter(|(_, value)| !value.is_empty());
+        Labels::new(self.promoted.iter().chain(given).chain(self.own.iter()))
     }
 }
 
@@ -315,8 +318,7 @@ fn of_resource(attributes: &[KeyValue], otlp: &Otlp) -> (Base, Option<Labels>) {
     let chosen = |is: &dyn Fn(&str) -> bool| -> Vec<KeyValue> {
         attributes.iter().filter(|a| is(&a.key)).cloned().collect()
     };
-    let known = ["service.namespace", "service.name", "service.instance.id"];
-    let rest = chosen(&|key| !known.contains(&key));
+    let rest = chosen(&|key| !IDENTITY.contains(&key));
     let shown = if otlp.keep_identifying { attributes } else { &rest };
     let plain = Base { naming: otlp.naming, ..Base::default() };
     let base =
@@ -339,7 +341,7 @@ fn of_scope(base: &Base, scope: &Scope, schema_url: &str) -> Base {
     ];
     let attributes = plain.labelled(&attributes);
     let all = attributes.iter().chain(says).filter(|(_, value)| !value.is_empty());
-    all.fold(base.clone(), |base, (name, value)| base.with(name, value))
+    Base { own: Labels::new(base.own.iter().chain(all)), ..base.clone() }
 }
 
 /// Converts an attribute to a label value: strings unchanged, everything else as JSON.

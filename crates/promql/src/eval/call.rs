@@ -36,6 +36,7 @@ impl Eval<'_> {
             "absent_over_time" => {
                 edges::check(name, &args[0])?;
                 let windows = self.windows(&args[0], query)?;
+                self.reserve_columns(windows.series.len(), query)?;
                 let found = windows.each(true, |_, _, _| Some(1.0), |_, _| Content::Number(1.0));
                 absent(&args[0], &found, steps)
             }
@@ -230,6 +231,7 @@ impl Eval<'_> {
         }
         let second = scalar(2)?;
         let windows = self.windows(matrix, query)?;
+        self.reserve_columns(windows.series.len(), query)?;
         let range = windows.range;
         let named = matches!(name, "last_over_time" | "first_over_time" | "rate" | "increase");
         // A bad factor matters only at a step that has samples.

@@ -206,6 +206,7 @@ impl Eval<'_> {
     ) -> Result<Vec<Column>, Error> {
         check(name, node)?;
         let windows = self.edged_windows(node, query)?;
+        self.reserve_columns(windows.series.len(), query)?;
         let Windows { series, range, ends } = windows;
         let (counter, mut buffer) = (name != "delta", Vec::new());
         let pairs = matches!(name, "changes" | "resets");

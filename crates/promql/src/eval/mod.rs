@@ -88,6 +88,12 @@ pub trait Source {
     fn gives_up(&self) -> bool {
         false
     }
+
+    /// Makes room for the samples that the query holds in total, or returns why it must fail. After
+    /// one error, every later call must fail too.
+    fn reserve(&self, _samples: usize) -> Result<(), String> {
+        Ok(())
+    }
 }
 
 /// Limits and defaults for a query.
@@ -181,6 +187,8 @@ pub(crate) struct Eval<'a> {
     /// The top-level query's time range.
     outer: Query,
     taken: Cell<usize>,
+    /// Memory, in samples, that does not count against the limit on samples.
+    uncounted: Cell<usize>,
     /// Window samples processed since the last cancellation check.
     looked_at: Cell<usize>,
     /// Total samples that steps have read, if statistics were requested.
@@ -257,8 +265,8 @@ impl<'a> Eval<'a> {
         seen: Option<Cell<u64>>,
     ) -> Eval<'a> {
         let (taken, looked_at, given_up) = Default::default();
-        let (notes, wanted) = Default::default();
-        Eval { source, limits, outer, taken, looked_at, seen, given_up, notes, wanted }
+        let (notes, wanted, uncounted) = Default::default();
+        Eval { source, limits, outer, taken, uncounted, looked_at, seen, given_up, notes, wanted }
     }
 }
 
@@ -352,11 +360,20 @@ impl Eval<'_> {
             let why = "query processing would load too many samples into memory in query execution";
             return Err(Error::execution(why));
         }
+        let held = self.taken.get().saturating_add(self.uncounted.get());
+        self.source.reserve(held).map_err(Error::execution)?;
         if self.given_up.get() || self.source.gives_up() {
             let why = "query timed out in expression evaluation".into();
             return Err(Error { kind: ErrorKind::Timeout, span: None, why });
         }
         Ok(())
+    }
+
+    /// Reserves memory for a value of each series at each step, which takes half of a sample.
+    fn reserve_columns(&self, series: usize, query: Query) -> Result<(), Error> {
+        let samples = series.saturating_mul(query.steps()) / 2;
+        self.uncounted.set(self.uncounted.get().saturating_add(samples));
+        self.take(0)
     }
 
     /// Returns whether the query is cancelled, polling the source periodically. Call it before

@@ -81,6 +81,31 @@ fn texts_that_are_made_count_against_the_limit() {
     }
 }
 
+/// A source of 100 series with one sample each, which has memory for this many samples.
+struct Small(usize);
+
+impl Source for Small {
+    fn select(&self, _: &[Matcher], _: i64, _: i64) -> Result<Vec<Series>, String> {
+        let one = |n: usize| {
+            Series::new(Labels::new([("n", n.to_string())]), vec![Sample { at: 0, value: 1.0 }])
+        };
+        Ok((0..100).map(one).collect())
+    }
+
+    fn reserve(&self, samples: usize) -> Result<(), String> {
+        if samples <= self.0 { Ok(()) } else { Err("no memory".into()) }
+    }
+}
+
+#[test]
+fn the_results_of_range_functions_need_memory() {
+    let node = parse("count_over_time(m[1s])").expect("a query");
+    let query = Query { start: 0, end: 999_000, step: 1_000 };
+    let run = |samples| evaluate(&node, query, &Small(samples), Limits::default());
+    assert!(run(60_000).is_ok());
+    assert_eq!(run(40_000).expect_err("refused").why, "no memory");
+}
+
 #[test]
 fn a_query_gives_up_amid_its_windows() {
     // Nothing is counted while these are gone through: 86,400 windows of as many samples.
