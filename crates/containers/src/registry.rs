@@ -39,6 +39,11 @@ fn host_of(url: &str) -> &str {
     url.split_once("://").map_or(url, |(_, host)| host).trim_end_matches('/')
 }
 
+/// Returns whether a key under [`NODES`] belongs to the node with this name.
+fn is_key_of(key: &[u8], node: &str) -> bool {
+    key.strip_prefix(NODES.as_bytes()) == Some(node.as_bytes())
+}
+
 fn check_layer_count(count: usize) -> io::Result<()> {
     if count > LAYERS_MAX {
         return Err(io::Error::other(format!("it has {count} layers; the limit is {LAYERS_MAX}")));
@@ -83,7 +88,7 @@ impl Registry {
         let mut nodes: Vec<(bool, String)> = (nodes.iter())
             .filter_map(|(name, node)| {
                 let node: Node = serde_json::from_slice(node).ok()?;
-                Some((!name.ends_with(near.as_bytes()), node.url))
+                Some((!is_key_of(name, near), node.url))
             })
             .collect();
         nodes.sort();
@@ -203,6 +208,13 @@ impl Registry {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_node_is_matched_by_its_whole_name() {
+        let key = format!("{NODES}node11");
+        let names = ["node11", "1", "de11", ""];
+        assert_eq!(names.map(|name| is_key_of(key.as_bytes(), name)), [true, false, false, false]);
+    }
 
     #[test]
     fn too_many_layers_are_refused() {

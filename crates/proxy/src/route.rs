@@ -50,8 +50,10 @@ pub(crate) fn route(
 }
 
 /// Strips the port from a host such as `[::1]:80` or `a:80`.
+/// An IPv6 address has a port only after brackets.
 pub(crate) fn without_port(host: &str) -> &str {
     match host.rsplit_once(':') {
+        Some((name, _)) if name.contains(':') && !name.ends_with(']') => host,
         Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
         _ => host,
     }
@@ -66,6 +68,12 @@ mod tests {
         let capitalized = [("shop".to_owned(), "Shop".to_owned())].into();
         route(Some(host).filter(|h| !h.is_empty()), path, exists, &capitalized)
             .map(|r| (r.service, r.prefix))
+    }
+
+    #[test]
+    fn an_ipv6_address_has_a_port_only_after_brackets() {
+        let hosts = ["::1", "fe80::1:80", "[::1]", "[::1]:80", "a:80", "a"];
+        assert_eq!(hosts.map(without_port), ["::1", "fe80::1:80", "[::1]", "[::1]", "a", "a"]);
     }
 
     #[test]

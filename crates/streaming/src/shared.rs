@@ -252,7 +252,7 @@ impl Shared {
                 found.map(|object| object.key[all.key.len()..].to_owned()).collect()
             }
         };
-        names.sort();
+        names.sort_by_cached_key(|name| (attempt_order(name), name.clone()));
         let latest = |map| {
             let task = format!("m-{map:05}");
             let own = |name: &&String| {
@@ -262,6 +262,11 @@ impl Shared {
         };
         Ok((0..maps).map(latest).collect())
     }
+}
+
+/// Returns the numbers in an output's name `TASK.ATTEMPT[.TOKEN]`, by which attempts are ordered.
+fn attempt_order(name: &str) -> Vec<Option<u64>> {
+    name.split('.').skip(1).map(|number| number.parse().ok()).collect()
 }
 
 /// Symlinks every entry of `from` into `to`.
@@ -332,4 +337,21 @@ fn bring(
     }
     file.write_all(&places.end_of(part))?;
     file.flush()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_latest_attempt_is_found_by_number() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let maps = dir.path().join("maps");
+        fs::create_dir(&maps).expect("created");
+        for name in ["m-00000.9", "m-00000.10", "m-00001.1.99", "m-00001.1.100"] {
+            fs::write(maps.join(name), "").expect("written");
+        }
+        let latest = Shared::Folder(dir.path().into()).latest(3).expect("listed");
+        assert_eq!(latest, ["m-00000.10", "m-00001.1.100", "m-00002"]);
+    }
 }

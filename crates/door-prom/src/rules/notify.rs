@@ -115,7 +115,7 @@ pub(crate) struct Receiver {
     pub sent: AtomicU64,
     /// Number of alerts in failed requests, counted per attempt.
     pub failed: AtomicU64,
-    /// Number of alerts dropped because the queue was full or retries ran out.
+    /// Number of alerts dropped because the queue was full, they expired, or retries ran out.
     pub dropped: AtomicU64,
 }
 
@@ -159,7 +159,9 @@ impl Receiver {
             Kind::Webhook => waiting.len(),
         };
         let now = now_ms();
-        waiting.drain(..most).filter(|n| !n.is_old(now)).collect()
+        let batch: Vec<Notice> = waiting.drain(..most).filter(|n| !n.is_old(now)).collect();
+        self.dropped.fetch_add((most - batch.len()) as u64, Ordering::Relaxed);
+        batch
     }
 }
 
@@ -459,6 +461,14 @@ mod tests {
             receiver.take().iter().map(|n| n.labels.get("i").to_owned()).collect();
         assert_eq!(kept, ["1", "2"], "a firing one that was to be told of again is old");
         assert_eq!(receiver.pending(), 0);
+    }
+
+    #[test]
+    fn expired_alerts_count_as_dropped() {
+        let receiver = Receiver::new("http://x", Kind::Alertmanager);
+        receiver.put(&[notice(0, 1, false), notice(1, 1, true), notice(2, i64::MAX, false)]);
+        assert_eq!(receiver.take().len(), 2);
+        assert_eq!(receiver.dropped.load(Ordering::Relaxed), 1);
     }
 
     #[test]

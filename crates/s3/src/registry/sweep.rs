@@ -25,7 +25,7 @@ use synod_oci::{Digest, KINDS, MANIFEST_MAX, Manifest};
 
 const ROUND_EVERY: Duration = Duration::from_secs(3_600);
 const PAGE: usize = 1_000;
-/// The maximum number of deletion candidates per round.
+/// The maximum number of deletions per round.
 const REMOVED_MAX: usize = 10_000;
 const TAGS: &str = "tags/";
 const BLOBS: &str = "blobs/sha256/";
@@ -92,7 +92,7 @@ fn look(now: &dyn Snapshot, jobs: &str, before: u64) -> Result<Found, Fault> {
         let head: Head = keys::decode(pair)?;
         if head.modified >= before {
             found.roots.extend(is_manifest(&head).map(|_| digest));
-        } else if found.old.len() < REMOVED_MAX {
+        } else {
             found.old.push((digest, pair.revision));
         }
         Ok(())
@@ -144,7 +144,7 @@ async fn round(hub: &Arc<Hub>, jobs: &str, known: &mut Known, now: u64) -> Outco
     }
     known.retain(|digest, _| needed.contains(digest));
     let mut removed = 0;
-    for (digest, revision) in found.old.iter().filter(|(digest, _)| !needed.contains(digest)) {
+    for (digest, revision) in garbage(&found.old, &needed) {
         let (key, mut change) = (super::blob_key(digest), Change::default());
         change.conditions.push(written_at(keys::object(BUCKET, &key), *revision));
         let name = (BUCKET, &*key);
@@ -152,6 +152,12 @@ async fn round(hub: &Arc<Hub>, jobs: &str, known: &mut Known, now: u64) -> Outco
         removed += u64::from(!change.is_empty() && hub.keys.commit(change).await?);
     }
     Ok(removed)
+}
+
+/// Returns one round's deletions. The limit applies after the reachability check, so that
+/// referenced blobs cannot hide unreferenced ones.
+fn garbage<'a>(old: &'a [(Digest, i64)], needed: &BTreeSet<Digest>) -> Vec<&'a (Digest, i64)> {
+    old.iter().filter(|(digest, _)| !needed.contains(digest)).take(REMOVED_MAX).collect()
 }
 
 fn there<T>(found: Outcome<T>) -> Outcome<Option<T>> {

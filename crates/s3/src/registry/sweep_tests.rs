@@ -51,3 +51,13 @@ async fn what_no_image_needs_goes_after_a_day() {
         assert_eq!(docker.ask("GET", &path, "", "").await.0, status);
     }
 }
+
+#[test]
+fn referenced_blobs_do_not_count_against_the_limit_of_a_round() {
+    let blob = |n: usize| (format!("sha256:{n:064x}").parse::<Digest>().expect("a digest"), 1);
+    let old: Vec<(Digest, i64)> = (0..=REMOVED_MAX).map(blob).collect();
+    let needed: BTreeSet<Digest> =
+        old[..REMOVED_MAX].iter().map(|(digest, _)| digest.clone()).collect();
+    assert_eq!(garbage(&old, &needed), [&old[REMOVED_MAX]]);
+    assert_eq!(garbage(&old, &BTreeSet::new()).len(), REMOVED_MAX);
+}
