@@ -155,7 +155,12 @@ pub fn check(cluster: &Cluster, mut history: BTreeMap<u64, Vec<Op>>) {
             let path = std::path::Path::new(&dir).join(format!("{}-{key}.txt", std::process::id()));
             std::fs::write(path, format!("{ops:#?}")).expect("write the history");
         }
-        assert!(is_linearizable(ops), "key {key} is not linearizable: {ops:?}");
+        // The checker recurses once per operation, and a long run has tens of thousands.
+        let checker = std::thread::Builder::new().stack_size((2 << 20) + ops.len() * 4096);
+        let holds = std::thread::scope(|scope| {
+            checker.spawn_scoped(scope, || is_linearizable(ops)).expect("a thread").join()
+        });
+        assert!(holds.expect("the checker ends"), "key {key} is not linearizable: {ops:?}");
     }
     let mut hashes = Vec::new();
     let revision = block_on(async { status(cluster, 0).await });
