@@ -76,9 +76,9 @@ fn search(
     if ops.iter().zip(done.iter()).all(|(o, d)| *d || o.end.is_none()) {
         return true;
     }
-    let open: Vec<u64> =
-        done.iter().enumerate().filter(|(_, d)| !**d).map(|(i, _)| i as u64).collect();
-    if !seen.insert((open, values.clone())) {
+    // The positions where `done` changes identify it, and are few even in a long history.
+    let edges = (0..done.len()).filter(|&i| done[i] != (i == 0 || done[i - 1]));
+    if !seen.insert((edges.map(|i| i as u64).collect(), values.clone())) {
         return false;
     }
     // The next operation must start before any remaining operation ends.
